@@ -6,15 +6,17 @@
 //! node calls [`Engine::link_up`], which tells the node machine and starts a reader for each
 //! connection. When any task of the link ends, the entire link ends.
 //!
-//! Invariant: there is at most one link to each process. Links come up and go down under one lock,
-//! so the node machine sees `Linked` and `Unlinked` in the order in which the mesh changes.
+//! Invariant: there is at most one link to each process. Links are added to the *mesh*, the list of
+//! this node's links, and removed from it under one lock. So the node machine gets the events
+//! `Linked` and `Unlinked` in the order in which that list changes.
 //!
 //! # Unauthenticated connections
 //!
 //! Anybody can connect to the port, so the number of connections that have not finished their
 //! handshake is limited. A new connection is never refused, because a flood would then lock real
-//! nodes out. It replaces the oldest connection instead; see [`UnauthenticatedTasks`]. A real node
-//! sends its hello at once, and so finishes before it becomes the oldest.
+//! nodes out. The oldest unauthenticated connection is closed instead; see
+//! [`UnauthenticatedTasks`]. A real node sends its hello, the first message of the handshake, at
+//! once. So its handshake finishes before its connection becomes the oldest.
 
 use super::reader::input::ConnectionError;
 use super::{Engine, reader};
@@ -53,11 +55,14 @@ impl Engine {
     /// Adds a link whose three connections have finished their handshakes, or drops it if another
     /// link to the same process takes precedence.
     ///
-    /// If two processes dial each other at once, both ends must keep the same link: the one that
-    /// the lower incarnation has dialled. So the lower process accepts no link while it has dialled
-    /// and confirmed one, and the higher process replaces its own link by the lower one's. Neither
-    /// process confirms a link while one is up. So an established link is replaced only after one
-    /// end has lost it.
+    /// If nodes A and B dial each other at once, both must keep the same one of the two links. They
+    /// keep the link that the lower incarnation, say A, has dialled:
+    /// - A drops B's link if A's own link is up, or if A has already *confirmed* its own link, that
+    ///   is, agreed to it in the last handshake.
+    /// - B replaces its own link by A's.
+    ///
+    /// Neither node confirms a new link while it has a link to the other. So an established link is
+    /// replaced only after one end has lost it.
     fn link_up(self: &Arc<Self>, link: Link, incoming: ReadingEnds, peer: AuthenticatedPeer) {
         let AuthenticatedPeer { address, nodes, protocol, profile, .. } = peer;
         if link.peer().started > tombolo_core::latest_accepted_start(crate::clock::now()) {
@@ -84,11 +89,12 @@ impl Engine {
         self.upgrade.follow(&self.links, protocol);
         let site = profile.site().to_owned();
         self.membership.set_profile(&link.peer().name, Some(profile));
-        // Add the link to the mesh first, because the effects of `Linked` send messages on it.
+        // Add the link to this node's list of links first, because the effects of `Linked` send
+        // messages on the link.
         self.links.add(&link);
         self.upgrade.send_releases(&link);
-        // Send this before `Linked`, so that the peer knows the names of the strict tables before
-        // it opens other tables.
+        // Send the names of the strict tables before `Linked` sends the other tables. The peer then
+        // knows that these names are taken before it opens any other table.
         self.links.greet_strict(&link);
         self.handle(Event::Linked { peer: link.peer().clone(), site, nodes });
         drop(linking);
@@ -162,7 +168,8 @@ impl Engine {
         why
     }
 
-    /// Ends a link, unless another has replaced it already.
+    /// Ends `link`. Does nothing if the link has already ended, or a newer link to the same peer
+    /// has replaced it.
     pub(crate) fn link_down(self: &Arc<Self>, link: &Arc<Link>, why: &str) {
         let _linking = self.admission.gate().linking();
         let known = self.mesh().link(link.incarnation());
@@ -171,7 +178,8 @@ impl Engine {
         }
     }
 
-    /// Ends the link with a peer, and refuses new ones.
+    /// Simulates a network partition, for fault injection: ends the link with `peer`, and refuses
+    /// new links with that peer.
     pub(crate) fn cut(self: &Arc<Self>, peer: &str) {
         // Record the cut before closing the link, or the two nodes would link again at once.
         self.admission.gate().cut(peer);
@@ -180,8 +188,9 @@ impl Engine {
         }
     }
 
-    /// Tells the node machine that this node's name is free, if peers have refused the name as
-    /// taken, but not within the last `ago`.
+    /// Tells the node machine that this node's name is free again, if the last `NameTaken` refusal
+    /// is at least `ago` old. Peers send that refusal while another process runs under this node's
+    /// name.
     pub(crate) fn forget_name_refusal(self: &Arc<Self>, ago: Duration) {
         if self.admission.forget_name_refusals(ago) {
             self.handle(Event::NameTaken { taken: false });
@@ -192,8 +201,9 @@ impl Engine {
         let why = link.explain(why, self.links.timeouts().node_timeout);
         tracing::info!(peer = link.peer().name, why, "the link is down");
         self.membership.down_history().link_ended(&link.peer().name, &why, link.fresh_until());
-        // Update this while the link is still there: since the last tick, the link may have shown
-        // that this node knows all tables.
+        // Called for its side effect: `may_miss_tables` remembers for good once this node has
+        // synced with a majority. This link may have completed that majority since the last tick,
+        // so check before the link is removed.
         self.membership.may_miss_tables(&self.machine);
         self.links.remove(link);
         // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is
@@ -269,10 +279,11 @@ fn dial_result_of(dialled: DialOutcome) -> DialResult {
     }
 }
 
-/// Returns true if a handshake failed because of the set-up of two nodes, and not the network.
+/// Returns true if a handshake failed because of how the two nodes are set up, for example with
+/// different secrets, and not because of the network.
 fn is_refusal(error: &HandshakeError) -> bool {
     match error.refusal() {
-        // Fault injection stands for a broken network.
+        // `Cut` comes from fault injection, which simulates a broken network.
         Some(Refusal::Cut | Refusal::Damaged | Refusal::NotTombolo) => false,
         Some(_) => true,
         None => matches!(error, HandshakeError::Tls(_)),
@@ -334,8 +345,8 @@ fn on_refused(engine: &Arc<Engine>, refusal: &Refusal) {
     }
 }
 
-/// Returns the lead of the other side's clock over this node's, in milliseconds, if the clocks are
-/// the reason for the refusal.
+/// If a handshake failed because the clocks differ too much, returns the milliseconds by which the
+/// peer's clock is ahead of this node's. The result is negative if the peer's clock is behind.
 fn time_ahead(error: &HandshakeError) -> Option<i64> {
     // `ahead` describes the clock of the refused side. That is the peer's if this node refused.
     let (refusal, theirs) = match error {
@@ -361,15 +372,17 @@ async fn connect(engine: &Engine, address: SocketAddr) -> Result<Stream, Handsha
     Ok(stream)
 }
 
-/// Dials a link. Waits for a permit first, because the number of outgoing handshakes is limited. A
-/// slow handshake returns its permit early, since its peer may be suspended.
+/// Dials a link. The number of outgoing handshakes is limited, so this waits for a permit first. A
+/// slow handshake goes on, but gives its permit back early: its peer may be suspended, and must not
+/// keep this node from dialling other peers.
 async fn dial(engine: &Arc<Engine>, address: SocketAddr) -> DialOutcome {
     // Connect before taking a permit, so that addresses which do not reply never delay the others.
     let first = connect(engine, address).await?;
     let (first, permit) = match engine.admission.gate().try_permit() {
         Some(permit) => (first, permit),
         None => {
-            // The peer would close a connection that sends nothing during the wait.
+            // Close the connection while waiting for a permit, because the peer closes a connection
+            // that sends nothing for long.
             drop(first);
             let permit = engine.admission.gate().permit().await;
             if let Some(peer) = engine.machine.linked_at(address) {
@@ -406,7 +419,8 @@ async fn dial_link(engine: &Arc<Engine>, address: SocketAddr, first: Stream) -> 
         // it, too.
         return Ok(peer.id);
     }
-    // This refusal depends on the peer's name, which is known only after the first handshake.
+    // Refuse a peer that is banned, or cut off by fault injection. That depends on the peer's name,
+    // which is known only after the first handshake.
     engine.admission.gate().admit(&peer.id.name)?;
     let Some(turn) = engine.admission.gate().turn(peer.id.incarnation()) else {
         // Another task is making a link to the same process under another address.
@@ -459,8 +473,8 @@ async fn dial_connection(
 type PendingLinks =
     Mutex<BTreeMap<(Incarnation, u64), BTreeMap<ConnectionKind, (Connection, AuthenticatedPeer)>>>;
 
-/// The listener for other nodes. Fields are dropped in their order, so the listener is closed
-/// before `_freed` announces that the port is free.
+/// The TCP listener on which other nodes connect. Fields are dropped in their order, so the
+/// listener is closed before the guard `_freed` announces that the port is free.
 pub(crate) struct PeerPort {
     listener: Listener,
     _freed: DropGuard,
@@ -546,8 +560,8 @@ async fn accept_connection(
     let (connection, peer) = security::accept(stream, engine.admission.local(), admit).await?;
     let key = (peer.id.incarnation(), peer.link);
     let mut waiting = pending.lock();
-    // The connections can complete in any order: the dialler does not wait for a reply to its
-    // confirmation, and a lost packet can delay the first connection.
+    // The handshakes of the three connections can finish here in any order: the dialler does not
+    // wait for a reply to its last handshake message, and a lost packet can delay that message.
     let connections = waiting.entry(key).or_default();
     let is_first = connections.is_empty();
     connections.insert(peer.kind, (connection, peer));

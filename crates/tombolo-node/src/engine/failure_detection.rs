@@ -4,7 +4,9 @@
 //!
 //! The failure detector, [`Liveness`](tombolo_core::Liveness), is a pure state machine. At each
 //! tick, [`LinkMonitor`] measures the links, passes the samples to it, and probes the peers whose
-//! replies are urgent. A *probe* is a ping on the control connection.
+//! replies are urgent, for example because a writer waits for them. A *probe* is an extra ping on
+//! the link's control connection, which is reserved for small messages. Ops use the link's data
+//! connection.
 //!
 //! # Catching up after a pause
 //!
@@ -13,20 +15,21 @@
 //! until it has those writes. So B pings A on the data connection.
 //!
 //! Invariant: A makes its writers wait for B again *before* it replies to such a ping, and the
-//! reply follows A's ops. So after the reply, B lacks only ops that a sync has to bring.
+//! reply is queued behind A's ops. So once B has the reply, B has every earlier write of A, except
+//! those whose ops were dropped or never sent. A sync brings those.
 //!
 //! # Deferring expiries
 //!
-//! After a pause, clients wait for at most 15 s, and not for the zonal writes of other sites. But a
-//! table may lack TTL updates for longer. Suppose that `worker:1` has a TTL of 5 s, which a client
-//! in the site `us` keeps extending. Node B in the site `eu` wakes from a pause of 10 s, and serves
-//! its clients while the sync from `us` is still running. B must not announce `worker:1` as
-//! expired.
+//! After a pause, the node's clients wait for at most 15 s, and they do not wait for writes that
+//! other sites made to zonal tables. So a table may still lack TTL updates when the node serves
+//! again. Suppose that `worker:1` has a TTL of 5 s, which a client in the site `us` keeps
+//! extending. Node B in the site `eu` wakes from a pause of 10 s, and serves its clients while the
+//! sync from `us` is still running. B must not announce `worker:1` as expired.
 //!
-//! So before the node serves again, [`MissedWrites::find`] marks the tables that lack writes. Each
-//! of those tables [defers its expiries](tombolo_core::Table::defer_expiries) until it has caught
-//! up with every responsive peer. The deferral ends earlier if memory is full, because expired keys
-//! are not freed meanwhile.
+//! So before the node serves again, [`MissedWrites::find`] sets a *mark* on each table that lacks
+//! writes. A marked table [defers its expiries](tombolo_core::Table::defer_expiries): it neither
+//! announces nor frees keys that have expired since the pause began. The mark stays until the table
+//! has caught up with every responsive peer. It is removed earlier if memory is full.
 
 use super::Engine;
 use crate::clock::{millis, monotonic};
@@ -40,15 +43,17 @@ use tombolo_core::{
 };
 use tombolo_data::MemoryPressure;
 
-/// The part of the ticker that measures and probes the links.
+/// The state with which the node's periodic task (`run_ticker`) measures the links, and pings the
+/// peers whose replies are urgent.
 pub(crate) struct LinkMonitor {
     /// Tables whose writers may be waiting for acknowledgements.
     awaited: BTreeMap<TableId, RawTable>,
     /// The time at which the links were last measured.
     measured_at: Millis,
     /// The time at which the previous tick ended. This node has read its links since then, so it
-    /// has seen every reply that had arrived by this time. The age of an unanswered probe counts
-    /// only up to here, so that a reply which is still unread does not count as missing.
+    /// has seen every reply that had arrived by this time. The age of an unanswered ping is
+    /// measured up to this time, and not up to now. Otherwise a reply that still waits in the
+    /// socket would count as missing.
     read_until: Millis,
     incoming: IncomingWrites,
     /// True if a peer that still counts as responsive has not replied to a probe yet.
@@ -66,8 +71,8 @@ impl LinkMonitor {
         }
     }
 
-    /// Returns true if the next tick must come soon: writes are not acknowledged, or probes are due
-    /// or may become overdue.
+    /// Returns true if the next tick must come soon: a write is not acknowledged yet, peers are due
+    /// to be pinged, or a ping is unanswered and may time out.
     pub(crate) fn needs_tick(&self) -> bool {
         !self.awaited.is_empty() || self.incoming.ticks_left > 0 || self.awaits_pongs
     }
@@ -96,11 +101,12 @@ impl LinkMonitor {
         engine.submit_samples(samples, self.read_until);
     }
 
-    /// Probes the peers whose replies are urgent. Call this at the end of each tick.
+    /// Sends a probe, an extra ping, to each peer whose reply is urgent. Call this at the end of
+    /// each tick.
     ///
-    /// `awaited` are the tables in which a writer has begun to wait since the previous call.
-    /// `awaits_peers` is true if a table waits for the peers' table configurations, or for their
-    /// routes to the leader.
+    /// `awaited` are the tables in which a writer has begun to wait for acknowledgements since the
+    /// previous call. `awaits_peers` is true if a table waits for the peers before it can open or
+    /// elect its leader.
     pub(crate) fn probe(&mut self, engine: &Engine, awaited: Vec<RawTable>, awaits_peers: bool) {
         self.awaited.extend(awaited.into_iter().map(|table| (table.id(), table)));
         self.awaited.retain(|id, table| {
@@ -114,7 +120,8 @@ impl LinkMonitor {
         let probes_all = self.incoming.tick(links.len(), ops) || is_urgent;
         self.awaits_pongs = false;
         for link in links.iter() {
-            // A peer that misses a heartbeat is probed too, so that no later writer has to wait.
+            // Also probe a peer that has not answered its regular ping (heartbeat). It is then
+            // found unresponsive before a writer has to wait for it.
             if probes_all || link.activity().heartbeat_age(self.read_until) >= millis(TICK) {
                 link.probe();
             }
@@ -127,11 +134,13 @@ impl LinkMonitor {
     }
 }
 
-/// Makes a node probe its peers while the writes of other nodes arrive.
+/// Makes a node send probes (extra pings) to its peers while the writes of other nodes arrive, so
+/// that it notices a partition as soon as the writing node does.
 ///
-/// Suppose that the leader A and the follower B are cut off from C, D and E. A's writers wait, so A
-/// probes its peers, and loses its majority after 0.8 s. No writer waits on B. Without probes, B
-/// would keep its majority until its next heartbeat, and pass its clients' locks to A meanwhile.
+/// Suppose that the leader A and the follower B are cut off from C, D and E. A's writers wait for
+/// acknowledgements, so A probes its peers, and knows after 0.8 s that it is in the minority. No
+/// writer waits on B. Without probes, B would believe until its next regular ping that it is in the
+/// majority, and would keep forwarding its clients' requests, for example for locks, to A.
 #[derive(Default)]
 struct IncomingWrites {
     /// The sum of the ops that had arrived on all links at the previous tick.
@@ -141,12 +150,15 @@ struct IncomingWrites {
 }
 
 impl IncomingWrites {
-    /// Returns true if the peers are to be probed in this tick, given the `ops` of all `links`.
+    /// Returns true if the peers are to be probed in this tick. `links` is the number of links, and
+    /// `ops` is the total number of ops that have arrived on them.
     fn tick(&mut self, links: usize, ops: u64) -> bool {
         let has_new_ops = std::mem::replace(&mut self.ops, ops) != ops;
-        // Of three nodes, the writer and this node are a majority.
+        // With at most three nodes no probe is needed, because the sender of the ops and this node
+        // are a majority by themselves.
         if has_new_ops && links > 2 {
-            // A peer that sent something within the last tick gets its probe only in the next tick.
+            // Probe for two ticks, because a probe is skipped for a peer that has sent something
+            // within the last tick.
             self.ticks_left = 2;
         }
         let is_due = self.ticks_left > 0;
@@ -167,10 +179,12 @@ impl Engine {
         !unseen.is_empty()
     }
 
-    /// Makes writers wait again for a peer whose ping has just arrived on the data connection.
+    /// Handles a ping on the data connection, and returns true if the ping may be answered.
     ///
-    /// Returns false if writers still skip the peer, because the data connection towards the peer
-    /// is stalled. The ping must then get no reply, and the peer will repeat it.
+    /// A peer that was paused serves clients again once it has the answer. So this first tells the
+    /// failure detector that the peer responds, which makes writers wait for the peer again.
+    /// Returns false if the peer still counts as unresponsive, because the data connection towards
+    /// it is stalled. The peer will then repeat its ping.
     pub(crate) fn may_reply_to_ping(self: &Arc<Self>, link: &Arc<Link>) -> bool {
         let may_be_unresponsive = link.may_be_unresponsive();
         if !may_be_unresponsive {
@@ -181,8 +195,9 @@ impl Engine {
         !self.machine.lock().liveness().is_unresponsive(link.incarnation())
     }
 
-    /// Returns the bytes of the ops that are queued on `link`. Those of zonal tables do not count
-    /// if the peer is in another site, because no writer ever waits for them.
+    /// Returns the bytes of the ops that are queued on `link`, which have piled up while writers
+    /// did not wait for the unresponsive peer. The ops of zonal tables do not count if the peer is
+    /// in another site, because no writer ever waits for those ops.
     fn skipped_bytes(&self, link: &Link) -> u64 {
         let is_awaited =
             |table: RawTable| !table.peek_core(|core| core.is_remote(link.incarnation()));
@@ -191,9 +206,11 @@ impl Engine {
         awaited.map(|(_, bytes)| bytes as u64).sum()
     }
 
-    /// Adds the state of the probes and queues to `samples`, and passes them to the node machine.
-    /// This node must have read its links after `read_until`. Otherwise an unread reply would count
-    /// as missing.
+    /// Completes the link measurements in `samples` with the state of each link's probes and send
+    /// queue, and passes them to the failure detector.
+    ///
+    /// This node must have read its sockets after the time `read_until`. Otherwise a reply that
+    /// still waits in a socket would count as missing.
     fn submit_samples(
         self: &Arc<Self>,
         mut samples: Vec<(Arc<Link>, LinkSample)>,
@@ -208,8 +225,10 @@ impl Engine {
         }
         let mut was_unresponsive = Vec::with_capacity(samples.len());
         for (link, sample) in &mut samples {
-            // If a ping arrives before this line, the sample shows that the probe is answered. If
-            // it arrives later, its reader waits for the node's lock, and submits a new sample.
+            // Set the flag before sampling, so that no ping of the peer is overlooked. If a ping
+            // has arrived before this line, the sample shows that the peer responds. If the ping
+            // arrives later, `may_reply_to_ping` sees the flag, waits for the node's lock, and
+            // submits a new sample.
             was_unresponsive.push(link.set_may_be_unresponsive(true));
             link.activity().sample_probe(sample, read_until);
             sample.data_stalled_for = link.data_stalled_for();
@@ -242,14 +261,17 @@ impl Engine {
     }
 }
 
-/// Catches up after each pause of this process, for as long as the node runs.
+/// Fetches the missed writes after each pause of this process, such as a suspended VM. Runs for as
+/// long as the node runs.
 pub(crate) async fn catch_up_after_pauses(engine: Arc<Engine>) {
     let pauses = engine.mesh().pauses();
     loop {
         let woken = pauses.woken().await;
         let peers = peers_before_pause(&engine);
         let missing = catch_up(&engine, woken).await;
-        // The peers wait for this node again, so no later subscription is confirmed without it.
+        // Fetch the peers' pub/sub subscriptions, which may have changed during the pause. Later
+        // ones cannot be missed, because the peers now wait for this node again before they confirm
+        // a `SUBSCRIBE`.
         engine.links.topics().learn_subscriptions().await;
         let missed = MissedWrites::find(&engine, &peers, woken);
         pauses.note_caught_up(woken, monotonic());
@@ -267,7 +289,8 @@ pub(crate) async fn catch_up_after_pauses(engine: Arc<Engine>) {
 
 fn peers_before_pause(engine: &Engine) -> BTreeSet<Incarnation> {
     let mesh = engine.mesh();
-    // Read the links first: a link that ends between the two reads is then among the lost ones.
+    // Read the links before the list of lost peers. A link that ends between the two reads is then
+    // in that list, so no peer is missed.
     let mut peers: BTreeSet<Incarnation> = mesh.links().iter().map(|it| it.incarnation()).collect();
     peers.extend(mesh.pauses().lost());
     peers
@@ -292,7 +315,8 @@ async fn catch_up(engine: &Arc<Engine>, woken: Millis) -> usize {
         // Sleep even without peers, so that the runtime notices which clients have disconnected
         // during the pause.
         tokio::time::sleep(CATCH_UP_PING_INTERVAL).await;
-        // The states of the peers may date from before the pause, so the probes are sampled first.
+        // The failure detector's opinion of the peers may date from before the pause. So give it
+        // the results of the new probes before asking it below.
         let samples = links.into_iter().map(|link| (link, LinkSample::default()));
         engine.submit_samples(samples.collect(), probed_at);
         peers.retain(|peer| {
@@ -316,10 +340,11 @@ struct MissingPeer {
     /// Only for a peer in another site: the version vector that the peer has reported. The table
     /// has caught up with the peer once the table has all these writes.
     report: Option<VersionVector>,
-    /// The table waits for the peer until this time, even if the peer becomes unresponsive. So a
-    /// link that stalls for a moment during a long sync does not end the wait. Each check that
-    /// finds the peer responsive, with a reply since the pause, moves this time one node timeout
-    /// ahead.
+    /// The table waits for the peer at least until this time, even if the peer becomes
+    /// unresponsive. So a link that stalls for a moment during a long sync does not end the wait.
+    ///
+    /// Each check sets this time to one node timeout from now, if the peer is responsive and has
+    /// replied since the pause.
     awaited_until: Millis,
 }
 
@@ -331,7 +356,8 @@ struct MissedWrites {
 }
 
 impl MissedWrites {
-    /// Marks the tables that lack writes of `peers`, and removes the marks of all other tables.
+    /// Finds the tables that lack writes of `peers`, and makes them defer the expiry of keys,
+    /// because they may have missed TTL updates. All other tables stop deferring.
     fn find(engine: &Engine, peers: &BTreeSet<Incarnation>, woken: Millis) -> MissedWrites {
         let missing: MissingPeers =
             peers.iter().map(|peer| (*peer, MissingPeer::default())).collect();
@@ -342,7 +368,8 @@ impl MissedWrites {
         missed
     }
 
-    /// Removes the mark of each table when the table has caught up. Returns when no mark is left.
+    /// Lets each table expire keys again as soon as the table has caught up. Returns when no table
+    /// defers its expiries any more.
     async fn wait(mut self, engine: &Engine) {
         while !self.tables.is_empty() {
             // The ping is repeated, because a send queue that overflows drops the reply.
@@ -351,8 +378,8 @@ impl MissedWrites {
                 engine.mesh().flush_data(link);
             }
             tokio::time::sleep(DEFERRAL_POLL_INTERVAL).await;
-            // After another pause, the peers' earlier replies prove nothing. The next `find`
-            // decides.
+            // If the process has paused again, the peers' earlier replies prove nothing. Leave the
+            // tables as they are until `find` runs for the new pause.
             if !engine.mesh().pauses().is_behind(monotonic()) {
                 self.update_marks(engine);
             }
@@ -371,8 +398,8 @@ impl MissedWrites {
     }
 }
 
-/// Removes the `peers` that the table has caught up with. Returns true if a remaining peer is still
-/// awaited.
+/// Removes from `peers` those whose writes the table `id` now has. Returns true if the table should
+/// still wait for one of the remaining peers.
 fn lacks_writes(engine: &Engine, id: TableId, peers: &mut MissingPeers, woken: Millis) -> bool {
     let now = monotonic();
     let mut is_any_awaited = false;
@@ -391,13 +418,14 @@ fn lacks_writes(engine: &Engine, id: TableId, peers: &mut MissingPeers, woken: M
     is_any_awaited
 }
 
-/// Returns false if memory is full, so that the expired keys must be freed now.
+/// Returns true if the table may go on deferring the expiry of keys. It may not if memory is full,
+/// because the expired keys must then be freed.
 fn may_wait(table: &RawTable) -> bool {
     table.pressure() < MemoryPressure::Full
 }
 
 /// Returns true if the peer has replied to a ping that was sent on the data connection after
-/// `woken`.
+/// `woken`, the end of this process's pause.
 fn has_replied(link: &Link, woken: Millis) -> bool {
     link.fresh_until() >= woken.0
 }

@@ -19,9 +19,11 @@
 //! for an earlier reply, and requests grow with the load. [`SharedCall`] describes the leader's
 //! side.
 //!
-//! Invariant: calls reach the leader in their order. A [`SendTask`] is started for each shared
-//! request, and sends all unsent requests of the table. A call with a request of its own sends
-//! those first too, or joins their queue if it has to wait.
+//! Invariant: the calls of a table reach the leader in the order in which they were made. Each
+//! table has one queue of *unsent requests*. A [`SendTask`] is started for each shared request, and
+//! sends the entire queue. A call that does not share a request also sends the queue before its own
+//! request. If that call has to wait for the node machine's lock, it appends its request to the
+//! queue instead.
 //!
 //! Invariant: once a call has been dropped, this node does not send its operations again. The other
 //! calls of a shared request go on.
@@ -55,14 +57,15 @@ impl Engine {
         self.spawn(Arc::clone(self).cancel_on_leader(table, id, None));
     }
 
-    /// Tells the leader to drop a request that may wait there, or one `part` of a shared request.
-    /// Nobody waits for the reply.
+    /// Tells the leader to drop the request `id`, which may still be in the leader's queue. With
+    /// `part`, only that one call of a [`SharedRequest`] is dropped. Nobody waits for the reply.
     async fn cancel_on_leader(self: Arc<Self>, table: TableId, id: RequestId, part: Option<usize>) {
         let Some(table) = self.table(table) else { return };
         table.congestion().released().await;
         let mut node = self.machine.lock_for(Some(&table));
-        // Send the cancellation twice. As a request, it survives a broken link, but may be queued
-        // behind the very request that it cancels. So a direct message goes ahead of it.
+        // Send the cancellation twice. One copy is an ordinary request, which is repeated if the
+        // link breaks, but may be queued behind the very request that it cancels. The other copy is
+        // a direct message, which bypasses the queue.
         let call = Call::cancellation(id.number, part);
         let mut effects = node.send_unqueued(table.id(), Arc::clone(&call));
         let new_request = NewRequest {
@@ -76,8 +79,9 @@ impl Engine {
         self.mesh().schedule_flush();
     }
 
-    /// Has the leader of `table` execute `call`. When this returns, this node has the write that
-    /// the reply names. [`Reply::Uncertain`] comes with the name of the leader, if that is known.
+    /// Has the leader of `table` execute `call`, and returns the reply. By then this node has
+    /// applied the call's write, so the caller can read it. If the result is unknown
+    /// ([`Reply::Uncertain`]), the second value is the leader's name, as far as that is known.
     ///
     /// `timeout` limits the wait for a leader, after which the reply is [`Reply::Retry`], and the
     /// wait for acknowledgements. It does not limit how long the leader works on the call.
@@ -95,8 +99,9 @@ impl Engine {
                 self.send_unsent_requests(&mut node, table);
                 self.send_request(&mut node, table, call, ack, timeout)
             } else {
-                // Join the queue of unsent requests. Later calls in a shared request do not wait
-                // for a turn, and would otherwise overtake this one.
+                // This call must wait for its turn to lock the node machine. Put it into the queue
+                // of unsent requests meanwhile. Otherwise a later call, which joins a shared
+                // request without waiting, would overtake this one.
                 let queued =
                     QueuedRequest::new(self, table, SingleRequest::Unsent { call, ack, timeout });
                 let _turn = turn.await;
@@ -159,8 +164,9 @@ impl Engine {
         (reply, name)
     }
 
-    /// Does the same as [`Engine::request`] for operations, in a request that other calls share.
-    /// Returns `None` if nothing was sent, and the operations need a request of their own.
+    /// Like [`Engine::request`], but sends `operations` in one request together with those of other
+    /// concurrent calls. Returns `None` if sharing is impossible or does not pay. Nothing was sent
+    /// then, and the caller must use [`Engine::request`].
     pub(crate) async fn request_shared(
         self: &Arc<Self>,
         table: &RawTable,
@@ -168,12 +174,13 @@ impl Engine {
         ack: Ack,
         timeout: Duration,
     ) -> Option<(Reply, Option<String>)> {
-        // A leader's own requests cost little.
+        // On the leader a request does not cross the network, so sharing would save little.
         if table.access().leads() {
             return None;
         }
-        // An unresolved conflict makes the leader refuse an entire request. And near a memory
-        // limit, some calls may fit although all of them together do not.
+        // Do not share if one call could make the others fail. In a table with a conflict function,
+        // one key with an unresolved conflict makes the leader refuse the entire request. And near
+        // a memory limit, some calls may fit although all of them together do not.
         let rules = table.rules();
         if rules.has_function
             || rules.max_bytes < usize::MAX
@@ -252,8 +259,8 @@ impl<'a> QueuedRequest<'a> {
         QueuedRequest { engine, table, request }
     }
 
-    /// Returns the registered caller once the request was sent. `None` if the node stopped before
-    /// that.
+    /// Returns the handle with which to wait for the reply, once the request was sent. Returns
+    /// `None` if the node stopped before it sent the request.
     fn into_caller(self) -> Option<Caller<Option<Incarnation>>> {
         let SingleRequest::Sent(caller) = take(&mut *self.request.lock()) else { return None };
         Some(caller)
@@ -262,8 +269,8 @@ impl<'a> QueuedRequest<'a> {
 
 impl Drop for QueuedRequest<'_> {
     fn drop(&mut self) {
-        // A separate statement releases the request's lock, under which the node machine must not
-        // be locked.
+        // Take the request out in a separate statement, which releases its lock. The code below may
+        // lock the node machine, and must not do so under the request's lock.
         let request = take(&mut *self.request.lock());
         match request {
             SingleRequest::Unsent { .. } => {
@@ -279,7 +286,8 @@ impl Drop for QueuedRequest<'_> {
     }
 }
 
-/// The part of one call in a shared request. Dropping the part before the reply cancels it.
+/// One call's place in a request that carries the operations of several calls. Dropping this value
+/// before the reply cancels only that call's operations.
 struct SharedPart<'a> {
     engine: &'a Arc<Engine>,
     table: &'a RawTable,
@@ -334,8 +342,9 @@ impl Drop for SharedPart<'_> {
             return;
         }
         let table = self.table.id();
-        // The `SendTask` keeps the node machine locked from freezing the request until it has set
-        // the id. So a request without an id here was not sent with this part.
+        // The `SendTask` encodes the request, sends it and sets its id under one lock of the node
+        // machine. So if the request has no id here, it was not sent with this part, and the leader
+        // need not be told.
         let mut node = self.engine.machine.lock_for(None);
         let Some(id) = self.request.id() else { return };
         node.rewrite_request(table, id, |call| Call::without_part(call, self.index));
@@ -343,8 +352,8 @@ impl Drop for SharedPart<'_> {
     }
 }
 
-/// A task that sends a table's unsent requests. If it is dropped before that, because the node
-/// stops, it fails their calls.
+/// A task that sends a table's queued requests to the leader. If the node stops before the task has
+/// run, dropping the task fails the calls in those requests.
 struct SendTask {
     engine: Arc<Engine>,
     table: RawTable,
@@ -378,7 +387,8 @@ impl Drop for SendTask {
         while !self.has_sent
             && let Some(request) = self.table.unsent_requests().pop()
         {
-            // The call of a single request finds out by itself that the node has ended.
+            // Only shared requests need to be failed here. The caller of a request that is not
+            // shared notices by itself that the node has stopped.
             if let UnsentRequest::Shared(request) = request {
                 drop(ReplyTask { table: self.table.clone(), request });
             }
@@ -386,8 +396,8 @@ impl Drop for SendTask {
     }
 }
 
-/// A task that passes the reply of a shared request to its calls. If it is dropped before that, it
-/// fails them.
+/// A task that waits for the leader's reply to a [`SharedRequest`], and passes the reply to each
+/// call in that request. If the task is dropped before the reply, those calls fail.
 struct ReplyTask {
     table: RawTable,
     request: Arc<SharedRequest>,

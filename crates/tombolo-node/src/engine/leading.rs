@@ -2,8 +2,8 @@
 //!
 //! Suppose that follower B forwards `INCR n` to the leader A. [`Engine::serve`] submits the request
 //! to the [`Sequencer`], which orders the requests of each table and calls back through
-//! [`Backend`]. A executes the request as one transaction, provided that it has the leader leases
-//! of its side. The write is replicated like any other.
+//! [`Backend`]. A executes the request as one transaction, provided that the nodes on its side of
+//! any partition have granted it their leader leases. The write is replicated like any other.
 //!
 //! A reply without a write is sent at once. A reply with a write is deferred until enough nodes
 //! have acknowledged the write, or until the request's timeout. It then names the nodes that have
@@ -24,12 +24,13 @@ use tombolo_core::{
     ServeResult, TableId,
 };
 
-/// The sequencer's term for all jobs. Strict tables need terms to drop outdated jobs. Here each
-/// commit checks the leader leases under the table's lock instead.
+/// The term that all jobs have in the [`Sequencer`]. For strict tables, the sequencer uses terms to
+/// drop the jobs of an earlier leadership. Other tables need no terms, because each commit checks
+/// under the table's lock that this node still has its leader leases.
 const TERM: u64 = 0;
 
-/// A request, and the peer to which its reply is sent. For a relayed request, that peer is not the
-/// request's origin.
+/// A request, and the peer from which it came and to which the reply goes. That peer may have only
+/// relayed the request, for a node that has no link to the leader.
 #[derive(Clone)]
 pub(crate) struct ReplyAddress {
     requester: Incarnation,
@@ -74,8 +75,8 @@ impl Engine {
             Some(0 | 1) => return self.reply_to_executed(table, &[deferred], &[], &[]),
             Some(copies) => (Ack::Count(copies as usize), deferred),
             None if receipt.origin != table.me() => (Ack::All, deferred),
-            // Requests that wait for every peer share one task, because one acknowledgement covers
-            // many. All others get a task of their own.
+            // The requests that wait for every peer share one task, because one acknowledgement
+            // covers many writes. Any other request gets a task of its own below.
             None => match table.acks().deferred_replies().push(deferred) {
                 Ok(waiting) => {
                     self.mesh().batching().note(waiting);
@@ -97,13 +98,13 @@ impl Engine {
         });
     }
 
-    /// Sends the deferred replies of a table in order, as all peers acknowledge their writes.
-    /// Returns when none is left.
+    /// Sends a table's waiting replies in order, each as soon as all peers have acknowledged its
+    /// write or its timeout has passed. Returns when no reply is left.
     async fn reply_to_all(self: Arc<Self>, table: RawTable) {
         while let Some((receipt, deadline)) = table.acks().deferred_replies().first() {
             let (by, missing) = wait_for_acks(&table, receipt, Ack::All, deadline).await;
-            // After a timeout, reply only to the first request. The sequence number 0 covers no
-            // other request.
+            // `take` returns the first request, and the later ones whose writes are acknowledged up
+            // to `acked_seq`. After a timeout, pass 0 to get only the first.
             let acked_seq = if missing.is_empty() { table.acks().acked() } else { 0 };
             let (served, were_all) = table.acks().deferred_replies().take(acked_seq);
             // Writers do not wait for an unresponsive peer, so it may have the first write but not
@@ -126,7 +127,8 @@ impl Engine {
         by: &[String],
         missing: &[String],
     ) {
-        // Consecutive requests mostly come from one node, so they share one list of names.
+        // Consecutive requests mostly come from one node, so their replies can share one list of
+        // the nodes that have the writes.
         for some in served.chunk_by(|one, next| one.id.origin == next.id.origin) {
             // The list names the nodes that have the write, except the request's origin.
             let origin = some[0].id.origin;
@@ -222,10 +224,11 @@ impl Backend for Engine {
             ControlFlow::Continue(())
         });
         assert!(!batch.is_long() || served.len() <= 1, "a long job has a batch of its own");
-        // The requester repeats a relayed request while it runs, and accepts a reply without a
-        // write only for its latest attempt. The leader remembers only requests that wrote, so it
-        // would execute each repeat again, and never be in time. Give the latest waiting repeat the
-        // same reply instead.
+        // A requester without a direct link keeps resending its request while a long call runs. If
+        // the call wrote nothing, the requester accepts only the reply to its latest attempt. The
+        // leader remembers only requests that wrote, so it would execute each resent copy again,
+        // and every reply would come too late. So remove the waiting copies, and answer the latest
+        // one with the reply that was just computed.
         if batch.is_long()
             && let [(ran, ServeResult::Reply(reply @ (Reply::Executed(_) | Reply::Refused(_))))] =
                 &served[..]

@@ -78,7 +78,8 @@ pub(crate) struct Engine {
     sequencer: Sequencer<Engine>,
 }
 
-/// The settings of an engine, and the objects that its caller creates.
+/// The arguments of [`Engine::new`]: the node's settings, and the parts that the caller has already
+/// built.
 pub(crate) struct EngineSetup {
     pub(crate) predecessor: Option<NodeId>,
     pub(crate) local: HandshakeConfig,
@@ -92,7 +93,8 @@ pub(crate) struct EngineSetup {
     pub(crate) past: PriorKnowledge,
 }
 
-/// The receiving end of the engine's `Effect::Dial`s, which [`tasks::start`] passes to a task.
+/// The channel on which the addresses arrive that the node machine wants to connect to
+/// (`Effect::Dial`). [`tasks::start`] passes it to the task that dials.
 pub(crate) struct DialRequests {
     /// The addresses to dial. The node machine requests one attempt at a time for each address.
     addresses: UnboundedReceiver<String>,
@@ -216,8 +218,8 @@ impl Engine {
     /// Stops the node. Only the first reason is kept.
     pub(crate) fn stop(&self, reason: StopReason) {
         self.lifecycle.note_stop(reason);
-        // Mark the mesh as ended first. Links close as soon as the tasks end, and without peers all
-        // writes would seem acknowledged.
+        // Tell the links that the node has stopped before ending the tasks. The links close as soon
+        // as the tasks end, and a write that has no peer left to wait for would seem acknowledged.
         self.mesh().end();
         self.lifecycle.end();
         self.sequencer.callers().end();
@@ -241,8 +243,11 @@ impl Engine {
 
     /// Returns the table `name`, and creates it with `config` if it does not exist.
     ///
-    /// Returns `None` if the table is strict, because only the Raft log can create it, or if a
-    /// strict table still has its id. Fails if the table exists and has never had `config`.
+    /// Returns `None` if the table would have to be created but is strict, because only the Raft
+    /// log can create strict tables. Also returns `None` if the new table's id is still in use by a
+    /// strict table.
+    ///
+    /// Fails if the table exists, and `config` is neither its current nor an earlier configuration.
     pub(crate) fn create(
         self: &Arc<Self>,
         name: &str,
@@ -283,8 +288,8 @@ impl Engine {
         (!table.is_dropped()).then(view)
     }
 
-    /// Returns the replication state of a strict table. It needs no syncs, because it comes from
-    /// the log.
+    /// Returns the replication state of a strict table. The lists about syncs and merges are empty,
+    /// because the table's records come from the Raft log.
     pub(crate) fn view_of_strict(&self, table: &RawTable) -> TableView {
         TableView {
             id: table.id(),
@@ -313,8 +318,9 @@ impl Engine {
         Ok(())
     }
 
-    /// Carries out the `effects` of one step, flushes the messages that they queued, and wakes the
-    /// tasks that now have work. `node` must have stayed locked since that step.
+    /// Carries out the `effects` that one call of the node machine has returned. Then flushes the
+    /// messages that they queued, and wakes the tasks that now have work. `node` must have stayed
+    /// locked since that call.
     pub(crate) fn carry_out(self: &Arc<Self>, node: &Node<RegistryHost>, effects: Vec<Effect>) {
         let mut unflushed = Unflushed::default();
         for effect in effects {
@@ -337,9 +343,9 @@ impl Engine {
                 Effect::Writable { table } => {
                     if let Some(table) = self.table(table) {
                         table.open();
-                        // During a partition, a site can restart only from its snapshots. Save one
-                        // now, in case the power fails before the first snapshot interval has
-                        // passed.
+                        // Save a snapshot now if this node is in a site. A site that loses power
+                        // during a network partition can restart only from its snapshots, and the
+                        // first periodic snapshot may come too late.
                         if !self.admission.local().profile.site().is_empty() {
                             self.tables.save_soon(table.name());
                         }
@@ -377,8 +383,8 @@ impl Engine {
         self.machine.wake_tasks(node);
     }
 
-    /// Tells pub/sub over which peers it can reach each node, and which peers a subscription need
-    /// not wait for.
+    /// Tells pub/sub through which peer it can reach each node. Also tells it which nodes need not
+    /// confirm a `SUBSCRIBE`: those in other sites, and those that writers do not wait for either.
     fn route_topics(&self, node: &Node<RegistryHost>) {
         let sites = self.membership.sites();
         let own = sites.get(&self.me().name).map_or("", String::as_str);

@@ -6,16 +6,19 @@
 //!
 //! # The alarm for a missing conflict function
 //!
-//! A table with `policy=lua(union@…)` or `policy=resolve(union)` works without its function until
-//! the first conflict. Readers then see one side's value instead of the merged one, which is easy
-//! to overlook. There are many causes: a backup that lacked the Lua text, a flushed table of texts,
-//! or a retired application. So the alarm follows from the current state, and not from such an
-//! event.
+//! A table's conflict policy can name a *conflict function* that merges siblings, as in
+//! `policy=lua(union@…)` or `policy=resolve(union)`. Without the function, the table works normally
+//! until the first conflict. Readers then see one side's value instead of the merged one, which is
+//! easy to overlook. So the node raises an *alarm*: an error in its log and its status.
+//!
+//! A function can go missing in many ways. For example, a backup lacked its Lua source, the table
+//! of Lua sources was flushed, or the application that had the function was retired. So the node
+//! checks periodically whether the function is there, instead of reacting to each such event.
 //!
 //! The ticker calls [`Engine::check_functions`] once a second. That tells each peer which functions
 //! this node has, and looks for the function of each table:
 //!
-//! - A server must have the text of a Lua function itself, because all servers get all texts.
+//! - A server must have the source of a Lua function itself, because all servers get all sources.
 //! - Otherwise it is enough that this node or a linked node has the function. For example, a server
 //!   has no Rust resolvers, and leaves their conflicts to an application.
 //!
@@ -39,8 +42,9 @@ use tombolo_core::{
 };
 use tombolo_status::ClockOffset;
 
-/// Milliseconds for which a function may be absent without an alarm. A Lua text can arrive after
-/// its table, and an application opens its tables some time after it has started.
+/// Milliseconds for which a table's conflict function may be absent before an alarm is raised. The
+/// source of a Lua function can arrive after its table, and an application opens its tables some
+/// time after it has started.
 const FUNCTION_GRACE_MS: u64 = 5_000;
 
 impl Engine {
@@ -80,7 +84,7 @@ impl Engine {
                 self.stop(StopReason::Superseded { by: by.to_string() });
             }
             Notice::Clock { node, ahead, wrong } => self.on_clock_checked(node.name, ahead, wrong),
-            // Replicas that have seen the same writes should have equal fingerprints. If not, a
+            // Two replicas have seen the same writes, but the hashes of their contents differ. A
             // sync repairs them (rule "Syncs").
             Notice::Differs { table, peer } => self.on_tables_differ(table, peer),
             Notice::Lost { table, .. } => self.on_writes_lost(table),
@@ -184,7 +188,8 @@ impl Engine {
         );
     }
 
-    /// Logs that a node is forgotten, and discards what is known about its last link and its syncs.
+    /// Logs that a node is *forgotten*: it no longer counts as part of the cluster. Discards what
+    /// is known about its last link and its syncs.
     fn on_forgotten(&self, node: &str, has_left: bool) {
         if has_left {
             tracing::info!(node, "the node is forgotten");
@@ -197,8 +202,8 @@ impl Engine {
         self.membership.down_history().forget(node);
         self.membership.set_profile(node, None);
         self.tables.forget_syncs(node);
-        // Each snapshot contains the membership, so a restart from an old one would bring the node
-        // back.
+        // Save all tables again. Each snapshot contains the list of nodes, so a restart from an old
+        // snapshot would bring the forgotten node back.
         self.tables.all().iter().for_each(|table| self.tables.save_soon(table.name()));
     }
 
@@ -253,7 +258,8 @@ impl Engine {
         }
     }
 
-    /// Tells the table's resolver, if it has one, that a sync begins or has ended.
+    /// Tells the conflict resolver that the application has registered for the table, if any, that
+    /// a sync with `peer` begins or has ended.
     fn notify_resolver(&self, id: TableId, peer: Incarnation, begins: bool) {
         if let Some(resolver) =
             self.table(id).and_then(|table| table.conflict_resolver().resolver())
@@ -267,7 +273,8 @@ impl Engine {
         (self.tables.name_of(table), self.links.name_of(peer))
     }
 
-    /// Tells the peers which conflict functions this node has, and raises or ends the alarms.
+    /// Tells the peers which conflict functions this node has. Raises an alarm for each table whose
+    /// function has been missing for a while, and ends the alarm once the function is back.
     pub(crate) fn check_functions(&self) {
         let mut own = Vec::new();
         for table in self.tables.all() {
@@ -285,8 +292,9 @@ impl Engine {
         self.mesh().links().iter().for_each(|link| link.announce_functions(&own));
     }
 
-    /// Returns true if the conflict function of a table is where it is needed, or if the policy
-    /// has no function.
+    /// Returns true if the table's conflict function is available, or if its policy needs none. A
+    /// server must have a Lua function itself. Otherwise it is enough that a linked node has the
+    /// function.
     pub(crate) fn has_function_of(&self, table: &RawTable) -> bool {
         let policy = table.conflict_resolver();
         !policy.lacks_function()
@@ -295,8 +303,8 @@ impl Engine {
     }
 }
 
-/// Logs the bootstrap. Nodes that start together all log it, so the line names the linked peers, to
-/// show that they form a single cluster.
+/// Logs that this node has started a new cluster. Nodes that start together each log this, so the
+/// line names the linked peers, to show that they form a single cluster.
 fn log_bootstrap(machine: &Node<RegistryHost>) {
     let mut peers: Vec<String> = machine.link_views().into_iter().map(|it| it.peer.name).collect();
     peers.sort();
@@ -326,7 +334,8 @@ fn warn_of_overruled(TableConfigMismatch { table, peer, ours, theirs }: TableCon
     );
 }
 
-/// Starts the grace period of a table's missing function, or raises the alarm once it is over.
+/// Records that a table's conflict function is missing. Raises the alarm once the function has been
+/// missing for [`FUNCTION_GRACE_MS`].
 fn note_absent(table: &RawTable) {
     let resolution_passes = table.resolution_passes();
     let now = monotonic();
@@ -343,17 +352,19 @@ fn note_absent(table: &RawTable) {
     }
 }
 
-/// Ends the grace period or the alarm of a table whose function is available.
+/// Records that a table's conflict function is available, and ends the alarm about its absence, if
+/// one was raised.
 fn note_available(table: &RawTable) {
     let resolution_passes = table.resolution_passes();
     if !resolution_passes.is_function_missing() {
         return resolution_passes.set_function_state(FunctionState::Available);
     }
-    // Keys were left unresolved while the Lua text was missing, and must be tried again. For a Rust
-    // function, its registration does that.
+    // Conflicts stayed unresolved while the Lua source was missing, and must be tried again now.
+    // For a Rust function, the code that registers the function does that.
     if matches!(table.config().policy, Policy::Lua(_)) {
-        // A resolution pass that began without the text could still raise the alarm of a key. So
-        // no pass may run now. If one does, the next check tries again.
+        // A pass of conflict resolution that began without the Lua source could still mark a key as
+        // unresolved after the marks are cleared below. So keep passes from running meanwhile. If
+        // one is running, the next check tries again.
         if !resolution_passes.try_start(table.conflict_resolver().stuck_calls()) {
             return;
         }

@@ -1,4 +1,4 @@
-//! Lets the catalog of the strict tables change the node's set of tables.
+//! Updates the node's set of tables from the *catalog*, the list of strict tables in the Raft log.
 //!
 //! The Raft log creates, alters and drops strict tables. The node machine knows only their names,
 //! so that it gives no other table such a name. Each method takes the locked node machine, so that

@@ -28,7 +28,8 @@ use tombolo_core::{Event, ResponseProgress, TICK};
 use tombolo_io::discovery::Discovery;
 use tombolo_io::net::Listener;
 
-/// The number of garbage collection passes after which the store's cache of free blocks is emptied.
+/// The number of garbage collection passes after which the store releases the free memory blocks
+/// that it has cached for reuse.
 const CLEAR_CACHE_EVERY: u8 = 150;
 
 /// Starts all tasks of a node. They end with it.
@@ -81,8 +82,8 @@ fn spawn<F: Future<Output = ()> + Send + 'static>(
 /// wake at the same multiples, and so share one wake-up.
 async fn next_run(period: Duration, idle_period: Duration, work: impl Future<Output = ()>) {
     tokio::select! {
-        // Check for work first, so that an overdue idle run does not start at once. It would delay
-        // the writes that have just ended the idle period.
+        // Check for work first, so that a run that is overdue by the idle period does not start at
+        // once. That run would delay the writes that have just ended the idle time.
         biased;
         () = work => multiple_of(period).await,
         () = multiple_of(idle_period.max(period)) => {}
@@ -145,8 +146,8 @@ async fn has_tick_work(engine: &Engine, monitor: &LinkMonitor) {
     }
 }
 
-/// Advances the running syncs in short steps, while the links can take more pieces of the
-/// responses.
+/// Produces the responses to the peers' sync requests in short steps, as fast as the links can take
+/// them. Also finishes the syncs that this node has requested.
 async fn run_syncs(engine: Arc<Engine>) {
     loop {
         tokio::select! {
@@ -166,13 +167,13 @@ async fn run_syncs(engine: Arc<Engine>) {
 }
 
 /// Does one step of the syncs with every peer. Returns false if nothing is left to do, or if no
-/// link can take another piece.
+/// link has room for another chunk of a response.
 fn advance_syncs(engine: &Arc<Engine>) -> bool {
     let mut busy = false;
     {
         let mut node = engine.machine.lock();
-        // Finishing a sync that this node has requested sends no pieces, so it does not depend on
-        // the links (rule "Syncs").
+        // First advance the syncs whose responses this node has fully received. That sends no
+        // chunks, so it needs no room on the links (rule "Syncs").
         if let Some(effects) = node.finish_sync_step(monotonic()) {
             engine.carry_out(&node, effects);
             busy = true;
@@ -180,8 +181,9 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
     }
     let requesters = engine.machine.lock().requesting_peers();
     for link in engine.mesh().links().iter() {
-        // The send queue had overflowed, and accepts ops again. Each table whose ops were dropped
-        // tells the peer with which op it continues.
+        // The link's send queue had overflowed and dropped ops, and now accepts ops again. Each
+        // affected table tells the peer with which op it continues, so that the peer sees the gap
+        // and requests a sync.
         if link.data().has_resumed() {
             link.data().announce_gaps(|table| {
                 engine.table(table).inspect(|table| table.resume(link));
@@ -194,8 +196,8 @@ fn advance_syncs(engine: &Arc<Engine>) -> bool {
         }
         let Some(window) = engine.links.sync_window(link) else { continue };
         let mut node = engine.machine.lock();
-        // Links and sync responses change together under this lock. Without the check, a piece for
-        // a peer's new link could go to the link that it replaced.
+        // Check under the node's lock that the link is still up. The peer may have linked again
+        // meanwhile, and a chunk of the response for the new link must not go to the old link.
         if !engine.mesh().has(link) {
             continue;
         }

@@ -7,7 +7,8 @@
 //! it. Should the older process ever return, it is refused with `Superseded`.
 //!
 //! The [`LinkGate`] keeps out peers that are banned or cut off by fault injection. It also orders
-//! concurrent attempts to link, for example when two nodes dial each other at once.
+//! concurrent attempts to link, for example when two nodes dial each other at once. *Fault
+//! injection* is a testing feature that *cuts* links, to simulate a network partition.
 
 use crate::clock::{after_epoch, moment, now};
 use crate::error::StopReason;
@@ -29,7 +30,8 @@ use tombolo_wire::hello::{Hello, Refusal};
 /// Maximum number of banned names that are remembered.
 const MAX_BANNED_NAMES: usize = 1_000;
 
-/// Number of links that a node dials at a time, not counting addresses that accept no connection.
+/// The maximum number of handshakes that a node starts at the same time. An attempt counts only
+/// once its TCP connection is established.
 ///
 /// If many nodes start at once and each dials all others, the handshakes delay each other until
 /// they time out, and most pairs of nodes dial each other.
@@ -51,14 +53,16 @@ pub(crate) struct Admission {
     gate: LinkGate,
     /// Links that were refused.
     refusals: RefusalLog,
-    /// Times of the first and the last refusal of this node's name by a peer.
+    /// The times at which a peer first and last refused this node because another process has its
+    /// name.
     name_refused: Mutex<Option<(Instant, Instant)>>,
     /// Passes addresses to the task that dials.
     dials: UnboundedSender<String>,
 }
 
 impl Admission {
-    /// Also returns the receiver of the addresses that are passed to [`Admission::dial`].
+    /// Creates the state. Also returns the channel on which the addresses arrive that are passed to
+    /// [`Admission::dial`].
     pub(crate) fn new(local: HandshakeConfig) -> (Admission, UnboundedReceiver<String>) {
         assert!(!local.clusters.is_empty(), "a node accepts at least one cluster name");
         let (dials, addresses) = unbounded_channel();
@@ -111,8 +115,9 @@ impl Admission {
             return Err(Refusal::Superseded { name: id.name.clone(), by: newer.started });
         }
         if let Some(known) = node.nodes().named(&id.name) {
-            // Only a live link proves that the name is taken. A killed process may still count as
-            // up when its successor arrives.
+            // Only a live link proves that the name is taken. The failure detector is not enough,
+            // because it may still count a killed process as up when the restarted process
+            // connects.
             if let Some(link) = links.mesh().named(&id.name).filter(|link| link.peer() != id) {
                 let last_seen = link.millis_since_received();
                 return Err(taken(link.peer().started, &known.node.address, last_seen));
@@ -165,9 +170,10 @@ impl Admission {
                 is_over.then(|| StopReason::NameTaken(refusal.to_string()))
             }
             Refusal::Superseded { by, .. } => {
-                // `links_version` counts the changes of this node's links, so 0 means that the node
-                // has just started. The process that seems newer is then really an earlier one,
-                // whose clock was ahead.
+                // `links_version` counts the changes of this node's links, so 0 means that this
+                // process has just started and was never linked. It cannot have been replaced yet.
+                // The process with the later start time is then an earlier one, whose clock was
+                // ahead.
                 let was_linked = machine.lock().nodes().me().node.links_version > 0;
                 // A start time in the future cannot be that of a real successor: it is left from an
                 // earlier process whose clock was ahead.
@@ -192,7 +198,8 @@ impl Admission {
     }
 }
 
-/// Keeps out banned and cut peers, and serializes the changes to the set of links.
+/// Keeps out the peers that are banned, or cut off by fault injection. Also has the lock under
+/// which links are added and removed.
 ///
 /// Invariant: `dialling` has an entry for a process exactly while a [`DialTurn`] for it exists.
 pub(crate) struct LinkGate {
@@ -212,7 +219,8 @@ pub(crate) struct LinkGate {
 enum DialStage {
     /// Either side may still refuse the link.
     Requested,
-    /// This node has agreed. The peer may have the link up already.
+    /// This node has agreed to the link in its last handshake, so the peer may already be using the
+    /// link.
     Confirmed,
 }
 
@@ -238,7 +246,7 @@ impl Default for LinkGate {
 }
 
 impl LinkGate {
-    /// Refuses a peer that is cut off or banned.
+    /// Fails if the peer `name` is banned, or cut off by fault injection.
     pub(crate) fn admit(&self, name: &str) -> Result<(), Refusal> {
         if self.is_cut(name) {
             return Err(Refusal::Cut);
@@ -293,7 +301,8 @@ impl LinkGate {
         LinkingGuard(self.dialling.lock())
     }
 
-    /// Returns the turn to dial `peer`, unless another task has it.
+    /// Returns the exclusive right to dial the process `peer`, or `None` if another task is
+    /// dialling that process.
     pub(crate) fn turn(&self, peer: Incarnation) -> Option<DialTurn<'_>> {
         let mut dialling = self.dialling.lock();
         let Entry::Vacant(free) = dialling.entry(peer) else { return None };
@@ -303,7 +312,8 @@ impl LinkGate {
 }
 
 impl LinkingGuard<'_> {
-    /// Returns true if this node has dialled `peer`, and has confirmed that link.
+    /// Returns true if this node is dialling `peer`, and has already agreed to that link by
+    /// [`DialTurn::confirm`].
     pub(crate) fn has_confirmed(&self, peer: Incarnation) -> bool {
         self.0.get(&peer) == Some(&DialStage::Confirmed)
     }

@@ -40,9 +40,10 @@ use tombolo_io::task::{self, Runtime};
 use tombolo_status::{BackendStatus, DiscoveryPhase, Reachability};
 use tombolo_wire::hello::Refusal;
 
-/// Number of consecutive replies without another node after which this node believes that it is
-/// alone. One reply is not enough, because the back-end's list may not be complete yet. If the list
-/// does not even contain this node, it must also stay empty for `bootstrap_timeout`.
+/// The number of consecutive replies of a discovery back-end that must name no other node before
+/// this node believes that it is alone. One reply is not enough, because the back-end's list may
+/// not be complete yet. If the list does not even contain this node, it must also stay empty for
+/// `bootstrap_timeout`.
 const MIN_EMPTY_REPLIES: u32 = 3;
 
 /// Number of addresses whose dial results are kept.
@@ -57,7 +58,8 @@ pub(crate) struct DiscoveryState {
     names: HostLookups,
     /// Discovery result that was last reported to the node machine and the log.
     reported: Mutex<LastReported>,
-    /// Changes whenever a node comes up or goes down, which makes the back-ends be queried early.
+    /// A counter that grows whenever a node comes up or goes down. A change makes the tasks query
+    /// their back-ends early.
     recheck: watch::Sender<u64>,
     /// For each address, the result of dialling it. The flag is true for a refusal that only a
     /// change of settings can end.
@@ -86,15 +88,16 @@ pub(crate) struct Discovered {
 #[derive(Default)]
 struct LastReported {
     addresses: Vec<String>,
-    /// True once every back-end is complete, and every host name was looked up.
+    /// True once every back-end has given a trustworthy result (see `BackendState::is_complete`),
+    /// and every host name was looked up. Only then may this node bootstrap a new cluster.
     complete: bool,
     error: Option<String>,
 }
 
 struct BackendState {
     status: BackendStatus,
-    /// True once the back-end has returned another node, or has convincingly returned none (see
-    /// [`MIN_EMPTY_REPLIES`]). It never becomes false again.
+    /// True once the back-end has returned another node, or has returned none often enough to be
+    /// believed (see [`MIN_EMPTY_REPLIES`]). It never becomes false again.
     is_complete: bool,
     empty_replies: u32,
     /// The time since which the back-end has named no other node, and has had no problem.
@@ -242,8 +245,8 @@ fn spawn(context: &Arc<DiscoveryContext>, backends: Vec<Box<dyn Discovery>>) {
         };
         context.state.backends.lock().push(state);
     }
-    // Report now. Without back-ends, discovery is complete at once, and no reply would ever trigger
-    // a report.
+    // Tell the node machine now. If there are no back-ends, no reply would ever trigger that, and
+    // the node would wait for discovery for ever.
     report_changes(context);
     for (index, backend) in backends.into_iter().enumerate() {
         let querying = poll_backend(Arc::clone(context), index, backend);
@@ -363,7 +366,8 @@ fn record_reply(
             let is_over = |after: Duration| state.empty_since.elapsed() >= after;
             let waited =
                 !found.addresses.is_empty() || context.state.bootstrap_timeout.is_some_and(is_over);
-            // Stay complete, so that a back-end that fails later does not delay the node's start.
+            // The flag is never reset, so that a back-end that fails later does not delay the
+            // node's start.
             state.is_complete |= others || state.empty_replies >= MIN_EMPTY_REPLIES && waited;
         }
         let status = &mut state.status;
@@ -397,8 +401,8 @@ fn record_reply(
     report_changes(context);
 }
 
-/// Logs a new error, and tells the node machine if the addresses or their completeness have
-/// changed.
+/// Logs a new discovery error. Tells the node machine if the addresses have changed, or whether the
+/// list can be trusted to be complete.
 fn report_changes(context: &Arc<DiscoveryContext>) {
     // Keep the lock until the end. Otherwise an older result from one task could overwrite a newer
     // result from another.
@@ -434,7 +438,8 @@ struct HostLookups(Mutex<BTreeMap<String, Lookup>>);
 /// State of the lookups of one name.
 #[derive(Clone, Default)]
 struct Lookup {
-    /// A token that identifies the task for this name. A task whose token is no longer here ends.
+    /// A token that identifies the task that looks this name up. The task ends when it no longer
+    /// finds its own token here.
     task: Arc<()>,
     /// True once a lookup has finished, with or without an address.
     ended: bool,
@@ -467,8 +472,8 @@ impl HostLookups {
                 }
             }
         }
-        // If only this node was found, wait for repeated lookups: DNS may list it before the
-        // others.
+        // If only this node was found, wait for repeated lookups: DNS may list this node before it
+        // lists the other nodes.
         let is_alone = addresses.iter().all(|address| address == own);
         let is_enough = |it: &Lookup| it.ended && (!is_alone || it.successes >= MIN_EMPTY_REPLIES);
         (addresses, names.values().all(is_enough))

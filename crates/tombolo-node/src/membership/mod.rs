@@ -12,6 +12,9 @@
 //!   has all writes that B made until then. See [`Membership::freshness`].
 //! - **Why did a node go down?** See [`DownHistory`].
 //!
+//! A node's *profile* is the settings that it sends in its handshake, such as its site. The
+//! *freshness* of a peer is the age of that peer's data on this node.
+//!
 //! The submodules find other nodes ([`discovery`]), decide which may link ([`admission`]), and
 //! agree on the protocol version ([`upgrade`]).
 
@@ -35,24 +38,25 @@ use tokio::sync::Notify;
 use tombolo_core::{DownCause, Incarnation, Node, NodeId, PeerState};
 use tombolo_status::{DownReason, Freshness, NodeDown, NodeFreshness};
 
-/// Time for which the peers are pinged often after the application has queried the freshness.
+/// Time for which the peers are pinged often after the application has asked how up to date this
+/// node's data is ([`Membership::watch_freshness`]).
 const FRESHNESS_WATCH_MILLIS: u64 = 10_000;
 
-/// Age of a peer's data from which that peer is pinged, if the application has ever queried the
-/// freshness.
+/// A peer is pinged once its data on this node may be this many milliseconds old. That applies only
+/// if the application has ever asked how up to date the data is.
 const STALE_PONG_MILLIS: u64 = 1_000;
 
-/// Time within which a node reports its writes in a version vector.
+/// The time within which a node tells its peers of a new write, by a report of its version vector.
 const REPORT_DELAY_MILLIS: u64 = 200;
 
-/// Number of entries that the history keeps.
+/// The number of events that [`DownHistory`] keeps.
 const MAX_DOWN_HISTORY: usize = 256;
 
 /// Size of the cluster according to the settings.
 #[derive(Clone, Copy)]
 pub(crate) struct ExpectedSize {
-    /// The smallest number of nodes that the cluster can have. Any discovery back-end implies a
-    /// second node.
+    /// The smallest number of nodes that the cluster can have. It is at least 2 if discovery is
+    /// configured, because discovery implies that there is another node to find.
     pub(crate) min_nodes: usize,
     /// The number of nodes that the settings name: `expect`, or else the number of addresses to
     /// join.
@@ -80,10 +84,12 @@ pub(crate) struct Membership {
     past: PriorKnowledge,
     /// True until this node has synced with enough of its cluster to know all tables.
     may_miss_tables: AtomicBool,
-    /// True if this node has restarted its site from its snapshots, and has not reached a majority
-    /// of its cluster since.
+    /// True if this node has begun to serve from its snapshots because it reached no running node
+    /// (see "Restarting a site" in rule "Joining a cluster"), and has not reached a majority of its
+    /// cluster since.
     has_restarted_site: AtomicBool,
-    /// The profiles of this node and of the nodes that it has been linked with, by node name.
+    /// The settings that each node has sent in its latest handshake, by node name. This node's own
+    /// settings are included.
     profiles: Mutex<BTreeMap<String, NodeProfile>>,
     /// The site of each node in `profiles`, and of the nodes that a previous process of this node
     /// has been linked with.
@@ -92,7 +98,8 @@ pub(crate) struct Membership {
     was_cut_off: AtomicBool,
     /// Wakes its waiters when writers have stopped waiting for a peer.
     peer_lost: Notify,
-    /// The monotonic time in milliseconds of the application's latest freshness query, or 0.
+    /// The monotonic time in milliseconds at which the application last called
+    /// [`Membership::watch_freshness`], or 0.
     freshness_read: AtomicU64,
 }
 
@@ -129,7 +136,7 @@ impl Membership {
     }
 
     /// Returns true if this or another node has registered a conflict function of this name,
-    /// according to its latest profile.
+    /// according to that node's latest handshake.
     pub(crate) fn has_function(&self, name: &str) -> bool {
         self.profiles.lock().values().any(|it| it.functions.contains(&NodeProfile::number_of(name)))
     }
@@ -138,7 +145,8 @@ impl Membership {
         self.profiles.lock().clone()
     }
 
-    /// Stores the profile from a node's handshake. `None` forgets the node's profile and site.
+    /// Stores the settings that a node has sent in its handshake. `None` discards the node's
+    /// settings and its site.
     pub(crate) fn set_profile(&self, name: &str, profile: Option<NodeProfile>) {
         match &profile {
             Some(profile) => self.sites.lock().insert(name.to_owned(), profile.site().to_owned()),
@@ -167,15 +175,15 @@ impl Membership {
         profiles.iter().filter_map(|(name, it)| Some((name.clone(), it.zone.clone()?))).collect()
     }
 
-    /// Returns true if a node can store the Raft log, according to its latest profile. Such a node
-    /// may return after it has left, and then trusts the cluster configuration on its disk.
+    /// Returns true if a node can store the Raft log, according to its latest handshake. Such a
+    /// node may return after it has shut down, and then trusts the Raft membership on its disk.
     #[cfg(feature = "strict")]
     pub(crate) fn can_keep_log(&self, name: &str) -> bool {
         self.profiles.lock().get(name).is_some_and(|it| it.can_keep_log)
     }
 
-    /// Returns true if a node's latest profile does not reserve this database number for a strict
-    /// table. That node could create a table of another kind under the number.
+    /// Returns true if a node's settings, as of its latest handshake, do not reserve this database
+    /// number for a strict table. That node could create a table of another kind under the number.
     #[cfg(feature = "strict")]
     pub(crate) fn lacks_strict_number(&self, name: &str, number: u8) -> bool {
         self.profiles.lock().get(name).is_some_and(|it| !it.strict_numbers.contains(&number))
@@ -185,9 +193,12 @@ impl Membership {
         self.has_restarted_site.store(true, Relaxed);
     }
 
-    /// Returns true if this node has restarted its site, and has not reached a majority of its
-    /// cluster since. Its list of nodes may then lack nodes that are running. For example, the
-    /// snapshot of the node that was stopped last says that all others have left.
+    /// Returns true if this node's list of nodes may lack nodes that are running.
+    ///
+    /// That is the case if the node has begun to serve from its snapshots without reaching a
+    /// running node ("Restarting a site" in rule "Joining a cluster"), and has not reached a
+    /// majority of its cluster since. For example, the snapshot of the node that was stopped last
+    /// says that all other nodes have left.
     ///
     /// Refused connections do not prove that the other nodes are stopped, because a firewall may be
     /// rejecting them.
@@ -227,8 +238,8 @@ impl Membership {
         may_miss_tables
     }
 
-    /// Records that this node is cut off. Until it regains a majority,
-    /// [`Membership::absent_majority`] counts only the peers that it has synced with.
+    /// Records that this node is cut off from the majority of its cluster. Until it regains a
+    /// majority, [`Membership::absent_majority`] counts only the peers that it has synced with.
     pub(crate) fn note_cut_off(&self) {
         self.was_cut_off.store(true, Relaxed);
     }
@@ -238,8 +249,9 @@ impl Membership {
         &self.peer_lost
     }
 
-    /// Returns those of `nodes` that this node cannot reach, if the reachable ones are no majority.
-    /// `nodes` must be sorted by name. See [`Node::lacks_majority`](crate::Node::lacks_majority).
+    /// Checks whether this node reaches a majority of `nodes`. Returns `None` if it does, and
+    /// otherwise the nodes that it cannot reach. `nodes` must be sorted by name. See
+    /// [`Node::lacks_majority`](crate::Node::lacks_majority).
     ///
     /// In a tie, the side with the first name wins. For example, if A and B are cut off from C and
     /// D, this returns `None` on A and B. A node that was cut off counts a peer again only after
@@ -256,8 +268,10 @@ impl Membership {
             let node = machine.lock_for(None);
             let awaited = node.liveness().awaited();
             let own_side = awaited.filter(|peer| !node.is_on_other_side(peer.incarnation()));
-            // While two sides of this site merge, a peer in another site belongs to neither. Only
-            // the side that has kept its majority may count that peer.
+            // After a partition within this site has healed, the two sides count their majorities
+            // separately until they have merged. Both may reach a peer in another site. Only the
+            // side that has kept its majority may count that peer, or both sides could have a
+            // majority.
             let was_cut_off = self.was_cut_off.load(Relaxed);
             own_side
                 .filter(|peer| !(was_cut_off && node.is_between_sides(peer.incarnation())))
@@ -265,7 +279,8 @@ impl Membership {
                 .collect()
         };
         if links.mesh().has_ended() {
-            // A node that has stopped no longer tells its failure detector that links end.
+            // A stopped node has no links, although its failure detector was not told that they
+            // ended.
             present.clear();
         } else if self.was_cut_off.load(Relaxed) {
             let peers = self.watch_freshness(machine, links, &tables.synced()).nodes;
@@ -283,14 +298,15 @@ impl Membership {
 
     // Freshness
 
-    /// Pings the peers on the data connection, as far as the application's freshness queries need
-    /// that. Does nothing if the application has never made such a query.
+    /// Pings the peers on the data connection, so that [`Membership::freshness`] can report small
+    /// ages. Does nothing if the application has never asked for these ages.
     pub(crate) fn refresh_ages(&self, links: &Links) {
         let read = self.freshness_read.load(Relaxed);
         let now = monotonic().0;
         for link in links.mesh().links().iter().filter(|_| read > 0) {
-            // A large idle cluster pings its links rarely. Keep the data moderately fresh even so,
-            // because an application that has queried once may query again at any time.
+            // A large idle cluster pings its links rarely, so the reported ages would grow. Limit
+            // them even long after the last query, because an application that has queried once may
+            // query again at any time.
             let is_old = now.saturating_sub(link.fresh_until()) >= STALE_PONG_MILLIS;
             if now.saturating_sub(read) < FRESHNESS_WATCH_MILLIS
                 || is_old && link.data_ping_age() == 0
@@ -328,7 +344,8 @@ impl Membership {
         let peers = self.peers(machine, links);
         let mut ages: Vec<Option<u64>> = vec![Some(0); peers.len()];
         for table in tables {
-            // A pong does not show how much of the Raft log this node has applied.
+            // The age is unknown for a strict table, because a pong does not show how much of the
+            // Raft log this node has applied.
             if !table.backend().replicates_by_ops() {
                 ages.fill(None);
             }
@@ -342,8 +359,10 @@ impl Membership {
                     // The peer may have reported writes whose ops have not arrived here. `behind`
                     // is the time since that report.
                     let behind = core.behind(peer.incarnation, monotonic());
-                    // The ops of a remote peer may be relayed by a site's leader. The peer's pong
-                    // does not follow those ops, so only its reports prove their arrival.
+                    // The ops of a peer in another site may reach this node through a site's
+                    // leader. The peer's pong comes directly, and may overtake those ops. So only
+                    // the peer's reports of its version vector show whether its writes have
+                    // arrived.
                     let pinged = peer
                         .fresh_until
                         .map_or(0, |fresh_until| monotonic().0.saturating_sub(fresh_until));
@@ -387,7 +406,8 @@ impl Membership {
     }
 }
 
-/// The part of a peer's freshness that is the same for all tables.
+/// How up to date this node is with one peer, judged by the link alone. [`Membership::freshness`]
+/// adds what each table knows.
 struct PeerFreshness {
     incarnation: Incarnation,
     reachable: bool,
@@ -474,7 +494,7 @@ impl DownHistory {
 }
 
 /// Returns the state of the newest process of each other node, including nodes that have recently
-/// left. The clean-up after a node that went down is based on these states.
+/// left. These states decide when the records that belong to a node that went down are removed.
 pub(crate) fn node_states(
     machine: &Node<RegistryHost>,
     me: &NodeId,
@@ -483,8 +503,9 @@ pub(crate) fn node_states(
     others.map(|it| (it.id.clone(), machine.liveness().state(it.id.incarnation()))).collect()
 }
 
-/// Records the current state for a clean-up after the process `node`, which is not up now. With the
-/// guard, the clean-up can keep the records that the node writes if it returns.
+/// Returns a guard for deleting the records of the process `node`, which is down. The guard has the
+/// writes that each table has seen so far. So the clean-up can keep any record that the node writes
+/// later, if it returns.
 pub(crate) fn cleanup_guard(
     machine: &Node<RegistryHost>,
     tables: &TableRegistry,

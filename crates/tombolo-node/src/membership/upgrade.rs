@@ -42,13 +42,14 @@ pub(crate) const FILE: &str = "level";
 /// The active protocol version of this node, and the releases of the other nodes.
 pub(crate) struct Upgrade {
     me: Incarnation,
-    /// The active version. The handshake settings share this value.
+    /// The protocol version that this node writes. `HandshakeConfig` shares this value.
     protocol: Arc<AtomicU16>,
-    /// The protocol versions of this release.
+    /// The protocol versions that this release can read and write.
     speaks: RangeInclusive<u16>,
     /// Releases of the other nodes. A process never changes its release.
     releases: Mutex<BTreeMap<Incarnation, Release>>,
-    /// The data directory, if there is one. It stays locked while the active version is raised.
+    /// The data directory, if there is one. This mutex stays locked while the protocol version is
+    /// raised.
     dir: Mutex<Option<PathBuf>>,
 }
 
@@ -73,21 +74,22 @@ impl Upgrade {
         self.protocol.load(Acquire)
     }
 
-    /// Makes later changes of the active version be saved in `dir`.
+    /// Sets the directory in which the protocol version is saved whenever it is raised.
     pub(crate) fn keep_protocol_in(&self, dir: PathBuf) {
         *self.dir.lock() = Some(dir);
     }
 
-    /// Writes the file `level` again if it is missing, for example because the data directory was
-    /// emptied while the node ran. The next start would otherwise take the new snapshots for those
-    /// of an old release. Blocks.
+    /// Writes the file `level`, which has the protocol version, again if it is missing. That can
+    /// happen if the data directory was emptied while the node ran. Without the file, the next
+    /// start would take the new snapshots for those of an old release. Blocks.
     pub(crate) fn replace_missing_file(&self) -> io::Result<()> {
         let dir = self.dir.lock();
         let lacking = dir.as_deref().filter(|dir| !disk::exists(&dir.join(FILE)));
         lacking.map_or(Ok(()), |dir| save_protocol(dir, self.protocol()))
     }
 
-    /// Adopts a peer's active version, if that is higher than this node's. An error is only logged.
+    /// Switches to the protocol version that a peer writes, if that is higher than this node's. An
+    /// error is only logged.
     pub(crate) fn follow(&self, links: &Links, protocol: u16) {
         if let Err(error) = self.raise(links, protocol) {
             tracing::error!("{error}");
@@ -118,7 +120,8 @@ impl Upgrade {
         all
     }
 
-    /// Sends a peer the active version, and all releases that this node knows.
+    /// Tells a peer which protocol version this node writes, and which release each known process
+    /// runs.
     pub(crate) fn send_releases(&self, link: &Link) {
         let mut processes: Vec<_> = self.releases.lock().clone().into_iter().collect();
         processes.extend(self.release_of(self.me).map(|release| (self.me, release)));
@@ -127,7 +130,8 @@ impl Upgrade {
         link.flush_control();
     }
 
-    /// Handles the active version and the releases that a peer has sent.
+    /// Handles a peer's message with the protocol version that the peer writes, and the release of
+    /// each process that it knows.
     pub(crate) fn on_releases(
         &self,
         machine: &NodeMachine,
@@ -139,7 +143,8 @@ impl Upgrade {
         let nodes = node.nodes().others().map(|known| known.node.id.incarnation());
         let mut wanted: BTreeSet<Incarnation> = nodes.collect();
         wanted.extend(node.nodes().departed().map(|known| known.node.id.incarnation()));
-        // A forgotten process that returns is linked before it is in the list of nodes again.
+        // Keep the releases of linked processes too. A process that was removed from the list of
+        // nodes, and returns, is linked before it is in that list again.
         wanted.extend(links.mesh().links().iter().map(|link| link.incarnation()));
         let mut releases = self.releases.lock();
         releases.extend(received.processes);
@@ -173,7 +178,8 @@ impl Upgrade {
         self.raise(links, protocol).map(|()| protocol)
     }
 
-    /// Raises the active version: first on disk, then in memory, and then on the peers. Blocks.
+    /// Raises the protocol version that this node writes: first on disk, then in memory. Then tells
+    /// the peers, which follow. Blocks.
     fn raise(&self, links: &Links, protocol: u16) -> Result<(), String> {
         let is_done = || protocol <= self.protocol();
         // Check before taking the lock, which a thread may keep for long if the disk hangs.
@@ -207,7 +213,8 @@ impl Upgrade {
     }
 }
 
-/// Saves the active version atomically, so that a power cut leaves either the old or the new value.
+/// Saves the protocol version that this node writes. The file is replaced atomically, so that a
+/// power cut leaves either the old or the new value.
 pub(crate) fn save_protocol(dir: &Path, protocol: u16) -> io::Result<()> {
     disk::save(&dir.join(FILE), format!("{protocol}\n").as_bytes())
 }

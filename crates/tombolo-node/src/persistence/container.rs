@@ -23,7 +23,8 @@ const BLOCK_HEADER_BYTES: usize = 16;
 /// Size in bytes at which a block is ended.
 const BLOCK_BYTES: usize = 256 << 10;
 
-/// Largest size of a block in bytes: the largest record added to an almost full block.
+/// The largest size of a block in bytes. It occurs when a frame of the maximum size is added to an
+/// almost full block.
 const MAX_BLOCK_BYTES: usize = MAX_FRAME + BLOCK_BYTES;
 
 /// The format version of snapshots. The next release must still read it.
@@ -147,7 +148,8 @@ impl ContainerWriter {
     }
 }
 
-/// Reads a container from pieces of any size.
+/// Reads a snapshot or backup file block by block. The caller pushes the file's bytes in portions
+/// of any size.
 pub(crate) struct ContainerReader {
     kind: ContainerKind,
     bytes: Vec<u8>,
@@ -233,7 +235,8 @@ impl ContainerReader {
         }
     }
 
-    /// Reads and checks the prelude. Returns false if it is not complete yet.
+    /// Reads and checks the prelude, the first 16 bytes of the file. Returns false if they have not
+    /// all been pushed yet.
     fn begin(&mut self) -> Result<bool, Damage> {
         let rest = &self.bytes[self.at..];
         // Refuse a foreign file by its first bytes, even if it is shorter than a prelude.
@@ -245,7 +248,8 @@ impl ContainerReader {
         if xxh3_64(&prelude[..12]) as u32 != u32::from_le_bytes([a, b, c, d]) {
             return Err(Damage::Checksum { block: 0 });
         }
-        // The checksum comes first: a damaged version must not look like a file of another release.
+        // Check the kind and the version only after the checksum, so that a damaged version does
+        // not look like a file of another release.
         if kind != self.kind as u8 {
             return Err(self.foreign());
         }

@@ -57,7 +57,9 @@ pub(crate) fn prepare(dir: &Path, supported: &RangeInclusive<u16>) -> Result<u16
 /// Returns the protocol version of the data directory `dir`, or `None` if no node has used it.
 fn inspect(dir: &Path, supported: &RangeInclusive<u16>) -> Result<Option<u16>, StartError> {
     let unusable = |error| StartError::Snapshots { dir: dir.to_owned(), error };
-    // List first: if another process is preparing the directory, it writes `level` before the rest.
+    // List the directory before looking for `level`. Another process that is preparing the
+    // directory writes `level` first, so in this order its other files are never found without
+    // `level`.
     let node_file = find_node_file(dir).map_err(unusable)?;
     let file = dir.join(upgrade::FILE);
     if disk::exists(&file) {

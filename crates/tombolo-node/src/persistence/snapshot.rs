@@ -48,9 +48,9 @@ use tombolo_io::task;
 use tombolo_status::{SnapshotStatus, TableSnapshot};
 use tombolo_store::SnapshotStream;
 
-/// Records that are overwritten during a snapshot stay in memory until they are saved. They may
-/// take this many bytes, plus twice the table's size. So a snapshot survives even a write that
-/// replaces the entire table.
+/// Limits the memory for old versions, which are overwritten while a snapshot is being written and
+/// must be kept until they are saved. The limit is this many bytes, plus twice the table's size. So
+/// a snapshot survives even a write that replaces the entire table.
 const MIN_COPY_BUDGET: usize = 64 << 20;
 
 const TOO_SLOW: &str = "the table changes much faster than the disk can write it; use a faster \
@@ -66,15 +66,18 @@ pub(crate) struct SnapshotManager {
     every: Duration,
     /// Lock on the directory, held while the node runs, so that no other process writes there.
     lock: Mutex<Option<Box<dyn File>>>,
-    /// Shared while snapshots are written, and exclusive while those of dropped tables are removed.
+    /// Locked for reading while snapshots are written, and for writing while the snapshots of
+    /// dropped tables are removed.
     saving: RwLock<()>,
-    /// State of each table in its last snapshot. Its mutex keeps two tasks from writing the file at
-    /// once. Each table has its own, so that a small table does not wait for a large one.
+    /// The state of each table in its last snapshot. The inner mutex keeps two tasks from writing
+    /// the table's file at once. Each table has its own mutex, so that a small table does not wait
+    /// for a large one.
     saved: Mutex<BTreeMap<TableId, Arc<tokio::sync::Mutex<Option<SavedState>>>>>,
     /// The error of each table whose last snapshot has failed.
     errors: Mutex<BTreeMap<TableId, String>>,
     status: Mutex<SnapshotStatus>,
-    /// The newest snapshot of each table, by the table's original name and its id.
+    /// The newest snapshot of each table, by the table's name and id. The name is the one that the
+    /// table was created with, even if users now find it under another name.
     newest: Mutex<BTreeMap<(String, TableId), NewestSnapshot>>,
 }
 
@@ -92,7 +95,8 @@ struct SavedState {
     seen: VersionVector,
     fingerprint: u64,
     config_version: u8,
-    /// A hash of the nodes that are forgotten.
+    /// A hash of the nodes that were removed from the cluster (*forgotten*). A change needs a new
+    /// snapshot, because a snapshot contains the list of nodes.
     forgotten: u64,
 }
 
@@ -164,8 +168,8 @@ impl SnapshotManager {
 
     /// Writes snapshots of the changed tables at every interval, until the node stops.
     pub(crate) async fn run(self: Arc<Self>, engine: Arc<Engine>) {
-        // Use an interval, because a sleep that restarts after each dropped table might never
-        // finish.
+        // Use an interval, and not a sleep in the `select!`. A sleep would restart whenever another
+        // branch runs, and might never finish.
         let every = self.every.clamp(MIN_SNAPSHOT_INTERVAL, MAX_SNAPSHOT_INTERVAL);
         let mut next = interval_at(Instant::now() + every, every);
         next.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -177,8 +181,8 @@ impl SnapshotManager {
                 () = engine.tables().strict_table_created() => {
                     _ = self.save_if(&engine, CatchingUp::Skip, is_config_only).await;
                 }
-                // Save at once, or a crash would undo an alteration, or bring back a forgotten
-                // node.
+                // Save at once, or a crash would undo a change of a table's configuration, or bring
+                // back a node that was removed from the cluster.
                 names = engine.tables().to_save() => {
                     let is_named = move |table: &RawTable| names.contains(table.name());
                     _ = self.save_if(&engine, CatchingUp::Skip, is_named).await;
@@ -310,7 +314,8 @@ impl SnapshotManager {
             files_ending_with(&self.dir, TEMP_ENDING).map_err(|error| self.failed(error))?;
         {
             let mut node = engine.machine().lock();
-            // The drops come first, so that the snapshots of dropped tables are refused below.
+            // Restore the list of dropped tables first, so that the snapshots of these tables are
+            // refused below.
             let effects = node.restore_dropped(found.dropped);
             engine.carry_out(&node, effects);
         }
@@ -416,7 +421,8 @@ impl SnapshotManager {
     }
 }
 
-/// Returns true if the snapshot of `table` has no records, because the Raft log has them.
+/// Returns true if the snapshot of `table` has only its configuration and no records. That applies
+/// to a strict table, whose records are in the Raft log.
 fn is_config_only(table: &RawTable) -> bool {
     table.backend().has_durable_writes()
 }
@@ -472,10 +478,11 @@ fn save_table(
                 config_version,
                 forgotten,
             };
-            // A table that is catching up keeps its last transaction-consistent snapshot, with
-            // three exceptions. The caller may insist. A zonal table may be catching up for as long
-            // as another site is down. And a stopping node may have the only copy of its latest
-            // writes.
+            // A table that is catching up may contain parts of transactions, so it keeps its
+            // previous snapshot. It is saved anyway in three cases:
+            // - The caller asks for that.
+            // - The table is zonal, and so may be catching up for as long as another site is down.
+            // - The node is stopping, and may have the only copy of its latest writes.
             let saved = before.map_or(0, |before| before.seen.seq_of(table.me()));
             let must = catching_up == CatchingUp::Save
                 || config.is_zonal()
@@ -485,8 +492,8 @@ fn save_table(
             (state, is_due.then(|| SnapshotStream::begin(core, copy_budget)))
         });
         let Some(stream) = stream else { return Ok(None) };
-        // Start again if the table was altered meanwhile: its records could have a configuration
-        // version that the file does not define.
+        // Start again if the table's configuration has changed meanwhile. Otherwise the records
+        // could refer to a version of the configuration that the file does not contain.
         if config_and_nodes(engine, table).is_none_or(|(again, _)| again != declare) {
             continue;
         }
@@ -578,7 +585,8 @@ fn load(
     };
     let mut complete = None;
     let walked = for_each_message(path, &[header.cluster], &mut |message| {
-        // Out of memory: skip the rest. Returning an error would blame an intact snapshot.
+        // The node has stopped for lack of memory, so skip the remaining messages. Do not return an
+        // error, which would report an intact snapshot as damaged.
         if engine.stop_if_out_of_memory() {
             return Ok(());
         }

@@ -175,7 +175,7 @@ pub(super) fn check(path: &Path, clusters: &[String]) -> Result<CheckedSnapshot,
         };
         Ok(())
     })?;
-    // Valid checksums do not prove that the sync is complete.
+    // Check that the file had the `End` of the sync response. Valid checksums do not prove that.
     let (ExpectedMessage::End, Some((name, config, history))) = (stage, table) else {
         return Err(invalid_content("its end marker is missing").into());
     };

@@ -1,11 +1,17 @@
 //! Applies committed log entries and Raft snapshots to the strict tables.
 //!
 //! The Raft group calls [`Strict::apply`] for each entry, on the leader and the followers alike. An
-//! entry begins a leader epoch, writes one batch to a table, or changes the catalog. The last two
-//! kinds are ignored if their epoch has ended. If an entry has the reply to a request of this node,
-//! applying it wakes the caller.
+//! entry does one of three things:
+//! - It begins a *leader epoch*, a span of the log in which one process executes all requests.
+//! - It writes one *batch*, the results of several requests, to a table.
+//! - It changes the *catalog*, the list of strict tables.
 //!
-//! The applied catalog is *published* to users only under the conditions in `visible_catalog.rs`.
+//! The last two kinds are ignored if their epoch has ended. If an entry has the reply to a request
+//! of this node, applying it wakes the caller.
+//!
+//! To *publish* the catalog is to show its tables to users. While a node replays old entries, it
+//! does not publish each change, and relies on *hints* about the tables that it may lack. See
+//! `visible_catalog.rs`.
 //!
 //! # Snapshots
 //!
@@ -30,7 +36,8 @@ use tombolo_data::{LogEntry, LogPosition};
 use tombolo_raft::{SnapshotWriter, Stage};
 use tombolo_store::{ConcurrentStore, SnapshotStream};
 
-/// The catalog in a snapshot: its plain data, and the `Declare` frame of each table.
+/// The list of strict tables as a Raft snapshot stores it: the metadata, and each table's name and
+/// configuration as an encoded `Declare` message.
 type SavedCatalog<'a> = (CatalogData, Vec<&'a [u8]>);
 
 impl Strict {
@@ -58,8 +65,8 @@ impl Strict {
         }
     }
 
-    /// Makes `epoch` the applied epoch, and gives `reply` to all callers that wait in the previous
-    /// one.
+    /// Makes `epoch` the current leader epoch of this node. All requests that still wait were sent
+    /// in the previous epoch, and their callers get `reply`.
     pub(super) fn begin_epoch(&self, epoch: LeaderEpoch, reply: &Reply) {
         self.epochs().begin(epoch, || self.requests().callers().reply_to_all(reply, 0));
     }
@@ -87,8 +94,8 @@ impl Strict {
         self.timeline().note_entry(table.now().0 as i64);
         own.into_iter()
             .for_each(|(number, done)| self.reply_to_caller(number, Reply::Executed(done), 0));
-        // A dropped table loses its records, so an error in it does not mean that this replica
-        // differs.
+        // Ignore an error in a table that was dropped. Its records are gone, so the error does not
+        // mean that this node's state differs from the leader's.
         applied.or_else(|error| table.is_dropped().then_some(()).ok_or(io::Error::other(error)))
     }
 
@@ -113,8 +120,9 @@ impl Strict {
         Ok(())
     }
 
-    /// Replaces the applied catalog. Each of `tables` is an encoded [`LoggedTable`]. A table that
-    /// this node already has keeps its records. Returns the tables in the same order.
+    /// Replaces the list of strict tables, for example from a Raft snapshot. Each of `tables` is an
+    /// encoded [`LoggedTable`]. A table that this node already has keeps its records. Returns the
+    /// tables in the order of `tables`.
     pub(super) fn replace_catalog(
         &self,
         data: CatalogData,
@@ -139,15 +147,17 @@ impl Strict {
         }
     }
 
-    /// Shows users the applied catalog. Strict tables that are not in it are dropped.
+    /// Makes the strict tables that exist as of the last applied entry available to users, and
+    /// drops all other strict tables.
     fn publish(&self, node: &mut Node<RegistryHost>) {
         let Some(catalog) = self.applied_catalog() else { return };
         self.engine().publish_strict_tables(node, &catalog.tables.values().collect::<Vec<_>>());
         self.visible().publish(catalog);
     }
 
-    /// Records how far the Raft group has caught up. Publishes the catalog once when the files are
-    /// loaded, and again when the node has caught up with the log.
+    /// Records how far this node has caught up with the Raft log. Shows the strict tables to users
+    /// once when the node's own files are loaded, and again when the node has caught up with a
+    /// leader.
     pub(super) fn set_stage(&self, stage: Stage) {
         let mut node = self.engine().machine().lock();
         let is_first = self.visible().borrow().catalog().is_none();
@@ -156,26 +166,26 @@ impl Strict {
             self.publish(&mut node);
         }
         if stage == Stage::Current {
-            // Not earlier, because the cluster time of a new process can jump when it first
-            // compares its clock with its peers.
+            // Set the clock of the strict tables only now, because the cluster time of a new
+            // process can jump when it first compares its clock with its peers.
             self.timeline().resume(clocks(), self.offset());
         }
         let hinted = self.visible().set_stage(stage);
-        // Peers that linked before the first catalog have not been sent its names.
+        // Send the names of the strict tables to the peers that linked before this node knew them.
         if is_published && is_first {
             self.send_hints_to_all();
         }
         let catalog = self.applied_catalog().unwrap_or_default();
-        // A hinted table that the log lacks was dropped while this node was down. Have its snapshot
-        // file removed.
+        // If a snapshot file or a peer has named a table that the log lacks, that table was dropped
+        // while this node was down. Have its snapshot file removed.
         if hinted.is_some_and(|names| names.iter().any(|name| catalog.named(name).is_none())) {
             self.engine().tables().note_dropped();
         }
         self.reserve_strict_names(&mut node);
     }
 
-    /// Handles a peer's hints: names and database numbers that entries beyond the applied one may
-    /// have.
+    /// Handles a peer's *hints*: the names and database numbers of the strict tables that the peer
+    /// knows. Until this node has caught up with the log, it gives them to no other table.
     pub(super) fn receive_hints(&self, names: Vec<String>, numbers: Vec<u8>) {
         let mut node = self.engine().machine().lock();
         if !self.is_current() {
@@ -191,7 +201,8 @@ impl Strict {
         self.engine().mesh().links().iter().for_each(|link| self.send_hints(link));
     }
 
-    /// Keeps other tables from using the names of published and hinted strict tables.
+    /// Keeps tables that are not strict from using the name of a strict table. That includes names
+    /// that this node knows only from its peers or its snapshot files so far.
     pub(super) fn reserve_strict_names(&self, node: &mut Node<RegistryHost>) {
         let mut names = self.visible_names();
         names.extend(self.visible().borrow().hinted_names().into_iter().flatten().cloned());
@@ -208,8 +219,8 @@ impl Strict {
     /// snapshot, while further entries are applied.
     pub(super) fn snapshot(&self) -> SnapshotWriter {
         let begin = |table: RawTable| {
-            // No memory limit is needed: the copies of replaced records are at most the table's
-            // present size.
+            // The snapshot keeps a copy of each record that is overwritten meanwhile. These copies
+            // need no memory limit, because they cannot exceed the table's present size.
             let (position, records) = table.with_writer(|writer| {
                 (writer.position(), SnapshotStream::begin(writer.table, usize::MAX))
             });

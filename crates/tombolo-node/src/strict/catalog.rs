@@ -15,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use tombolo_core::{ConfigHistory, Message, NewTable, TableConfig, TableId, split_name};
 
-/// The number of retired member ids that the catalog remembers. Older ones are discarded.
+/// The number of Raft member ids of removed nodes that the catalog remembers. Older ones are
+/// discarded.
 const MAX_RETIRED_IDS: usize = 1_024;
 
 /// The strict tables and their metadata.
@@ -30,21 +31,25 @@ pub(super) struct Catalog {
     pub(super) data: CatalogData,
 }
 
-/// The part of a catalog that is serialized as it is in a Raft snapshot.
+/// The metadata of the catalog: everything except the tables themselves. A Raft snapshot stores
+/// this struct directly.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct CatalogData {
     /// The number of changes that were applied, including those that failed.
     pub(super) version: u64,
     /// The id of the table that each database number selects.
     pub(super) numbers: BTreeMap<u8, u64>,
-    /// The database numbers that are about to be assigned, by the tokens of their reservations.
+    /// The database numbers that are reserved for strict tables, but not assigned yet. The key is
+    /// the random token that identifies the reservation.
     pub(super) reserved: BTreeMap<u64, u8>,
-    /// The current or last member id of each node, with the node's name. The Raft group drops a
-    /// learner that is down, but its member id is still needed to remove that node.
+    /// The name of the node behind each current or last Raft member id. The Raft group drops a
+    /// learner that is down, but an operator who then removes that node for good still needs its
+    /// member id.
     pub(super) member_ids: BTreeMap<u64, String>,
     /// The member ids of the nodes that were removed from the cluster, the oldest first.
     pub(super) retired: VecDeque<u64>,
-    /// Milliseconds by which the time of the tables is ahead of the cluster time.
+    /// Milliseconds by which the time of the strict tables is ahead of the cluster time. This
+    /// offset cancels out jumps of the clocks; see `timeline.rs`.
     pub(super) offset: i64,
 }
 
@@ -59,8 +64,8 @@ impl Catalog {
 
     /// Applies a change. `open` finds or creates the local table, and sets its configuration.
     ///
-    /// The outer error means that the change is malformed. The inner error means that it had no
-    /// effect on the tables.
+    /// The outer error means that the change is malformed. The inner error means that the change
+    /// was rejected, for example because the name is taken, and left the tables as they were.
     pub(super) fn change(
         &mut self,
         change: CatalogChange,
@@ -131,7 +136,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Ends the reservation with this token, if one is given. Fails if it has already ended.
+    /// Ends the reservation of a database number that has this token, if a token is given. Fails if
+    /// the reservation has already ended.
     fn consume_reservation(&mut self, reservation: Option<u64>) -> Result<(), ChangeError> {
         let has_expired =
             reservation.is_some_and(|token| self.data.reserved.remove(&token).is_none());
@@ -185,7 +191,8 @@ impl Catalog {
 /// its id.
 #[derive(Serialize, Deserialize)]
 pub(super) enum CatalogChange {
-    /// Creates a table unless one has its name, and assigns `number` to the new or existing table.
+    /// Creates a table unless one has its name, and assigns the database `number` to the new or
+    /// existing table. `reservation` is the token of an earlier `Reserve`, which ends here.
     Create {
         table: Vec<u8>,
         number: Option<u8>,
@@ -197,18 +204,21 @@ pub(super) enum CatalogChange {
         number: u8,
         reservation: Option<u64>,
     },
-    /// Sets a table's configuration. It must be the next configuration version.
+    /// Sets a table's configuration. Fails unless the new configuration directly follows the
+    /// current one, for example if another `Alter` came first.
     Alter(Vec<u8>),
     Drop(u64),
-    /// Keeps all nodes from giving `number` to a table that is not strict. `token` is random.
+    /// Reserves a database number, so that no node gives it to a table that is not strict. The
+    /// random `token` identifies the reservation.
     Reserve {
         token: u64,
         number: u8,
     },
     /// Ends the reservation with this token.
     Release(u64),
-    /// Retires member ids for good. Fails unless `after` is the id that was retired last: two
-    /// removals that are each harmless could together remove too many voters.
+    /// Removes these Raft member ids from the group for good. Fails unless `after` is the id that
+    /// was removed last. That detects a concurrent removal: two removals that are each harmless
+    /// could together remove too many voters.
     Retire {
         member_ids: BTreeSet<u64>,
         after: Option<u64>,
@@ -230,8 +240,8 @@ pub(super) enum ChangeError {
     Taken(String),
     /// There are too many tables.
     Full,
-    /// The table was dropped or altered meanwhile, the reservation has expired, or another removal
-    /// came first.
+    /// The catalog has changed since the request was made: the table was dropped or altered, the
+    /// reservation of the database number has expired, or another node was removed first.
     Outdated,
 }
 

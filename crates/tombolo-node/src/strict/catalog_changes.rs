@@ -1,8 +1,9 @@
 //! Requests changes of the catalog: creates, alters and drops strict tables, and removes voters.
 //!
-//! A change is sent like any other request, and its result comes from applying the log. The
-//! requester then gives the linked nodes a moment to publish the change too, so that a client which
-//! switches nodes usually finds its table.
+//! The *catalog* is the list of strict tables in the Raft log. A change is sent to the leader like
+//! any other request, and its result comes from applying the log. The requester then gives the
+//! linked nodes a moment to *publish* the change, that is, to show it to their users. So a client
+//! that switches nodes usually finds its table.
 //!
 //! # Reserving a database number
 //!
@@ -13,8 +14,9 @@
 //!
 //! # Removing a voter
 //!
-//! [`Strict::retire`] logs the node's member ids as retired, and waits until the group has taken
-//! their votes. It refuses if the remaining voters would have no majority.
+//! [`Strict::retire`] logs that the node's ids in the Raft group are *retired*, removed for good,
+//! and waits until the node no longer votes. It refuses if the remaining voters would have no
+//! majority.
 
 use super::catalog::{CatalogChange, ChangeError, ChangeResult, LoggedTable};
 use super::state::{Strict, StrictMessage, encode, executed_reply};
@@ -41,7 +43,8 @@ use tombolo_raft::Stage;
 /// releases the number. Get one from [`Admin::reserve`](crate::admin::Admin::reserve).
 pub struct Reservation {
     strict: Arc<Strict>,
-    /// `None` once a change of the catalog has consumed the reservation.
+    /// The random id of the reservation in the Raft log. `None` once the number has been assigned,
+    /// which ends the reservation.
     token: Option<u64>,
 }
 
@@ -64,7 +67,8 @@ impl Drop for Reservation {
 }
 
 impl Strict {
-    /// Logs a change, and waits until this node has applied it.
+    /// Has the leader append a change of the catalog to the Raft log, and waits until this node has
+    /// applied it.
     pub(super) async fn change(
         self: &Arc<Self>,
         change: CatalogChange,
@@ -76,7 +80,8 @@ impl Strict {
             .expect("this node has encoded it"))
     }
 
-    /// Logs a change, and then waits briefly until the linked nodes have published it too.
+    /// Like [`Strict::change`], but then waits briefly until the linked nodes show the change to
+    /// their users too.
     async fn change_for_all(
         self: &Arc<Self>,
         change: CatalogChange,
@@ -89,9 +94,9 @@ impl Strict {
         Ok(result)
     }
 
-    /// Asks the other nodes to confirm that they have published `version` of the catalog. Returns
-    /// those that have not done so within `span`. Nodes that have shut down, and applications that
-    /// were built without strict tables, are left out.
+    /// Asks the other nodes to confirm that their users see at least `version` of the catalog.
+    /// Returns the nodes that have not confirmed that within `span`. Nodes that have shut down, and
+    /// applications that were built without strict tables, are left out.
     async fn unconfirmed_nodes(&self, version: u64, span: Duration) -> Vec<String> {
         let began = Instant::now();
         let mut unconfirmed = Vec::new();
@@ -127,9 +132,12 @@ impl Strict {
         Some(self.requests().callers().wait(caller, || {}).await?.0)
     }
 
-    /// Replies to the request `id` once this node has published `version` of the catalog. On the
-    /// link, the reply follows the configurations of all tables that this node created before. So
-    /// the requester learns of any table that already has the reserved number.
+    /// Replies to a peer's request `id` once this node's users see at least `version` of the
+    /// catalog.
+    ///
+    /// On the link, the reply follows the configurations of all tables that this node has created
+    /// before. So a peer that is reserving a database number learns of any table here that already
+    /// has the number.
     pub(super) fn reply_when_visible(self: &Arc<Self>, version: u64, id: RequestId) {
         let strict = Arc::clone(self);
         self.engine().spawn(async move {
@@ -160,7 +168,8 @@ impl Strict {
         if let Some(name) = self.remaining_nodes().iter().find(is_down) {
             return refusal(name, "is down", "try again when it is back");
         }
-        // A node that has shut down cleanly is not behind a network partition.
+        // A node that has shut down cleanly is not running behind a network partition. It matters
+        // only if it could misuse the number when it returns.
         if let Some(name) = self.uninformed_stopped_nodes().first() {
             let advice = format!(
                 "start it, or run `tombolo forget {name}` if it will never return. If a forgotten \
@@ -191,9 +200,11 @@ impl Strict {
         }
     }
 
-    /// Returns the nodes that have shut down, and could serve another table under a database number
-    /// when they return. Such a node may still have a table that was dropped since, or a data
-    /// directory that does not know of the Raft group.
+    /// Returns the nodes that have shut down, and could serve the wrong table under a reserved
+    /// database number when they return. There are two reasons:
+    /// - A table was dropped, and the node may still have that table.
+    /// - The node has a data directory, but was never in the Raft group. So it would not know that
+    ///   it must catch up with the log first.
     fn uninformed_stopped_nodes(&self) -> Vec<String> {
         let node = self.engine().machine().lock_for(None);
         let has_dropped = !node.dropped().is_empty();
@@ -226,7 +237,9 @@ impl Strict {
         }
         let (number, mut reserved) =
             number.map_or((None, None), |(it, reservation)| (Some(it), reservation));
-        // The generation is random, because a counter could repeat after a recovery of the group.
+        // The *generation* distinguishes this table from earlier, dropped tables of the same name.
+        // It is random, because a counter could repeat after a recovery of the Raft group has lost
+        // entries.
         let full_name = full_name(name, random() as u32 | FIRST_STRICT_GENERATION);
         let logged =
             LoggedTable { full_name, config: config.clone(), history: ConfigHistory::default() };
@@ -302,14 +315,15 @@ impl Strict {
             .map(drop)
     }
 
-    /// Returns the member ids of a node in the Raft group. If it has none, returns its last logged
-    /// id.
+    /// Returns the ids under which the node `name` is a member of the Raft group. If the group has
+    /// dropped the node, returns its last id according to the catalog.
     fn member_ids_of(&self, name: &str) -> BTreeSet<u64> {
         let present = self.group().member_ids_of(name);
         let Some(catalog) = self.applied_catalog().filter(|_| present.is_empty()) else {
             return present;
         };
-        // A logged id that the group still has may be in use under another name.
+        // Skip the catalog's ids that are still in the group: a node with another name may be using
+        // them.
         let in_use = self.group().members_by_id();
         let logged =
             catalog.data.member_ids.iter().filter(|(member_id, _)| !in_use.contains_key(member_id));
@@ -342,8 +356,8 @@ impl Strict {
         Ok(true)
     }
 
-    /// Logs `member_ids` as retired. Refuses if the voters would have no majority without these ids
-    /// and those that are retired already.
+    /// Appends an entry that removes `member_ids` from the Raft group for good. Refuses if the
+    /// voters would have no majority without these members and those that were removed earlier.
     async fn try_retire(
         self: &Arc<Self>,
         name: &str,

@@ -1,8 +1,11 @@
 //! Tracks the leader epochs of the strict tables on one node.
 //!
+//! A *leader epoch* is a span of the Raft log in which one process executes all requests. It starts
+//! with a `Begin` entry, and a request can take effect only in the epoch that it names.
+//!
 //! A node knows two epochs. The *applied* epoch is the last one whose `Begin` entry the node has
-//! applied. Every node has one, and addresses its requests to it. The *claimed* epoch is the one
-//! that this node has proposed as the Raft leader.
+//! applied. Every node has one, and names it in its requests. The *claimed* epoch is the one that
+//! this node has proposed as the Raft leader.
 //!
 //! For example, node A wins an election while epoch 81 is applied. A claims the random id 37, and
 //! proposes `Begin(37)`. From now on A ignores the requests of epoch 81, and queues those of epoch
@@ -23,14 +26,16 @@ pub(super) struct LeaderEpoch {
 /// The id that no leader epoch has.
 pub(super) const NO_EPOCH: u64 = 0;
 
-/// The applied and the claimed leader epoch of this node.
+/// The two leader epochs that this node knows: `applied`, the last one that has begun in its log,
+/// and `claimed`, the one that it has proposed as the Raft leader.
 ///
 /// Invariant: `applied` changes only together with a reply to all waiting callers. So a caller that
 /// has registered while it [borrowed](Epochs::applied) an epoch always learns when that epoch ends.
 ///
-/// Invariant: a claim ends only by [`Epochs::resign`] with its id, or by a newer claim. So a late
-/// failure in an old epoch never ends a newer one. A claim can outlast this node's Raft leadership,
-/// but then nothing is committed or confirmed under it.
+/// Invariant: `claimed` changes only by [`Epochs::resign`] with its id, or by a newer
+/// [`Epochs::claim`]. So a late failure in an old epoch never ends a newer epoch. `claimed` can
+/// stay set after this node has lost the Raft leadership. That is harmless, because Raft then
+/// commits none of its entries, and confirms none of its reads.
 #[derive(Default)]
 pub(super) struct Epochs {
     applied: watch::Sender<LeaderEpoch>,
@@ -38,7 +43,8 @@ pub(super) struct Epochs {
 }
 
 impl Epochs {
-    /// Returns the epoch of the last applied entry. No epoch can begin while the result is alive.
+    /// Returns the epoch of the last applied entry. The result holds a read lock, so no new epoch
+    /// can begin until it is dropped.
     pub(super) fn applied(&self) -> watch::Ref<'_, LeaderEpoch> {
         self.applied.borrow()
     }
@@ -47,7 +53,9 @@ impl Epochs {
         self.applied.subscribe()
     }
 
-    /// Makes `epoch` the applied epoch. `reply_to_callers` runs before any request can name it.
+    /// Records that this node has applied the `Begin` entry of `epoch`. Calls `reply_to_callers`,
+    /// which must answer the waiting requests of the old epoch, before any request can be sent in
+    /// the new one.
     pub(super) fn begin(&self, epoch: LeaderEpoch, reply_to_callers: impl FnOnce()) {
         self.applied.send_modify(|applied| {
             *applied = epoch;

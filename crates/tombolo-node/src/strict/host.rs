@@ -22,11 +22,12 @@ use std::sync::{Arc, Weak};
 use tombolo_core::{RequestId, TableId};
 use tombolo_raft::{ClusterView, Directory, Group, Host, SnapshotWriter, Stage};
 
-/// The minimum number of sequence numbers that each table skips when the group is recovered. It
-/// exceeds the number of writes that the lost log can have had beyond this node's.
+/// The minimum number of sequence numbers that each table skips when an operator recovers the Raft
+/// group after the loss of its majority. The lost nodes may have committed writes that this node
+/// lacks, and their numbers must not be used again. There cannot be this many such writes.
 const MIN_SKIPPED_SEQS: u64 = 1 << 32;
 
-/// The folder of the group in the data directory.
+/// The subdirectory of the data directory that has the files of the Raft group.
 const FOLDER: &str = "strict";
 
 /// Checks that this release may open the group's files in the data directory `dir`.
@@ -64,7 +65,7 @@ pub(crate) fn start(
     });
     let watched = Arc::clone(&strict);
     engine.spawn(async move {
-        // The group stops before its node only if it has panicked.
+        // The Raft group ends while its node still runs only if the group has panicked.
         watched.ended().await;
         watched.engine().stop(StopReason::Panicked);
     });
@@ -118,9 +119,11 @@ impl Strict {
         true
     }
 
-    /// Sends a peer the names and database numbers of the strict tables, if this node knows of a
-    /// Raft group. Even empty lists are useful: the peer then assigns no database number until it
-    /// has caught up with the log.
+    /// Sends a peer the names and database numbers of the strict tables, so that the peer gives
+    /// them to no other table. Does nothing if this node knows of no Raft group.
+    ///
+    /// Even empty lists are useful. They tell the peer that a group exists, and the peer then
+    /// assigns no database number until it has caught up with the log.
     pub(super) fn send_hints(&self, link: &Link) {
         let is_bound = self.group().is_bound();
         let names = self.visible_names();
@@ -223,9 +226,9 @@ impl Host for GroupHost {
 
     fn skip_lost(&self) -> io::Result<()> {
         let strict = self.strict()?;
-        // Sequence numbers serve as fencing tokens, so none may be used twice. Continuing from the
-        // time in microseconds also passes the numbers of an earlier recovery that this node does
-        // not know of.
+        // Sequence numbers serve as fencing tokens, so none may be used twice. Skip at least to the
+        // current time in microseconds. That also skips the numbers that were used after an earlier
+        // recovery, which this node may not know of.
         let least = now().0 * 1_000;
         for table in strict.engine().tables().of_backend(TableBackend::Raft) {
             table.peek_core(|it| {

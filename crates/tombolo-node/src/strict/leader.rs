@@ -1,7 +1,11 @@
 //! The leader's side of strict tables: executes requests in batches, and proposes their entries.
 //!
 //! The [`Sequencer`] queues the requests of each table, and drives this module through [`Backend`].
-//! Its *term* is the leader epoch. Suppose that `INCR n`, `GET n` and a barrier wait for one table:
+//! The sequencer's *term* is the *leader epoch*: a span of the log in which one process executes
+//! all requests. A *batch* is the requests of one table that share a log entry. A *barrier* is an
+//! empty request, like Raft's ReadIndex: after its reply, the requester may read its own replica.
+//!
+//! Suppose that `INCR n`, `GET n` and a barrier wait for one table:
 //!
 //! 1. `prepare` waits until this node has applied the beginning of its epoch, and its time is
 //!    valid.
@@ -14,8 +18,10 @@
 //! Invariant: a batch is computed on the state to which its entry is applied. A table has one batch
 //! at a time, and a leader that does not know whether an entry was committed begins a new epoch.
 //!
-//! This file also has the periodic task of every node, in which the leader proposes its own changes
-//! of the catalog: a new time offset, the end of an expired reservation, and the member ids.
+//! This file also has a periodic task that runs on every node. On the leader, the task keeps the
+//! *catalog*, the metadata of the strict tables, up to date. It logs a new clock offset (see
+//! `timeline.rs`), the end of an expired reservation of a database number, and the nodes' Raft
+//! member ids.
 
 use super::catalog::{Catalog, CatalogChange};
 use super::epochs::{LeaderEpoch, NO_EPOCH};
@@ -37,17 +43,20 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tombolo_core::{Millis, Refused, Reply, RequestId, TableId};
 use tombolo_io::{random, task};
 
-/// The size of a log entry from which its batch takes no further request.
+/// Once a log entry has reached this size in bytes, no further request is added to it.
 const MAX_ENTRY_BYTES: usize = 1 << 20;
 
-/// How far a table's time may lag in a batch without calls, as long as no key is due to expire. So
-/// most barriers need no log entry.
+/// The milliseconds by which a table's logged time may be out of date when the leader answers only
+/// read barriers, provided that no key is due to expire. Without this tolerance, each barrier would
+/// need a log entry just to advance the time.
 const MAX_BARRIER_LAG_MS: u64 = 10;
 
-/// The maximum number of nodes outside the Raft group whose last member ids the catalog keeps.
+/// The maximum number of nodes that are no longer in the Raft group, but whose last member ids the
+/// catalog keeps.
 const MAX_ABSENT_IDS: usize = 256;
 
-/// The work that needs a batch of a table, but has no call to execute.
+/// The work besides commands that waits for a table's next batch: read barriers, and garbage
+/// collection.
 #[derive(Default, PartialEq)]
 pub(crate) struct PendingWork {
     /// The waiting read barriers, each with its leader epoch.
@@ -75,8 +84,9 @@ struct LeaderTasks {
 impl Strict {
     /// Begins a leader epoch whenever this node is the Raft leader and has none. Never returns.
     ///
-    /// The group reports a new `tenure` after each election, and after each new link. A new link
-    /// needs a new epoch, because a request or a reply may have been lost with the previous link.
+    /// The group's `tenure` changes after each election, and after each new link, and each change
+    /// begins a new epoch. A request or a reply may have been lost with the previous link, and the
+    /// new epoch makes the requesters send their waiting requests again.
     pub(super) async fn maintain_epoch(self: Arc<Self>) {
         let mut leader = self.group().leader();
         let mut claimed = self.epochs().watch_claimed();
@@ -106,8 +116,8 @@ impl Strict {
         }
     }
 
-    /// Requests a batch for each table in which a key is due to expire. Only a log entry advances a
-    /// table's time.
+    /// Schedules a log entry for each table in which a key is due to expire. Keys expire by the
+    /// time of the table's last entry, so they would never expire in an idle table otherwise.
     fn expire_due_keys(self: &Arc<Self>) {
         let time = self.next_time();
         let is_due = |table: &&RawTable| table.has_expired_unlogged(time);
@@ -117,7 +127,8 @@ impl Strict {
             .for_each(|table| self.request_garbage_collection(table));
     }
 
-    /// Returns the time for the next entry.
+    /// Returns the time to put into the next log entry: this node's time, but not much later than
+    /// what a majority of the voters has reported.
     fn next_time(&self) -> Millis {
         Millis(self.time().time.min(self.timeline().limit()).max(0) as u64)
     }
@@ -170,8 +181,9 @@ impl Strict {
         });
     }
 
-    /// Removes the barriers of `epoch` from `work`, and returns their replies. Also discards the
-    /// barriers of epochs that have ended.
+    /// Removes the read barriers of the leader epoch `epoch` from `work`, and returns the replies
+    /// to send once a majority has confirmed this leader. Also discards the barriers of epochs that
+    /// have ended.
     fn take_barriers(&self, work: &mut PendingWork, epoch: u64) -> Vec<(RequestId, Reply)> {
         let taken = work.barriers.extract_if(.., |(_, of)| *of == epoch);
         let replies = taken.map(|(id, _)| (id, executed_reply(&[]))).collect();
@@ -179,8 +191,9 @@ impl Strict {
         replies
     }
 
-    /// Replies to barriers outside of a batch, so that reads do not wait for a long call. The time
-    /// of their table stands still during that call.
+    /// Has a majority confirm this leader, and then sends the `replies` to read barriers. This runs
+    /// outside of the table's batches, so that reads do not wait for a long call such as a slow
+    /// script. No key of the table expires during that call.
     fn confirm_in_background(self: &Arc<Self>, epoch: u64, replies: Vec<(RequestId, Reply)>) {
         let strict = Arc::clone(self);
         self.spawn(async move {
@@ -188,8 +201,9 @@ impl Strict {
         });
     }
 
-    /// Commits the batch's entry, or without an entry has a majority confirm this leader. Then
-    /// sends the replies that are not in the entry. On failure, ends the epoch.
+    /// Commits the batch's log entry. If the batch has no entry, has a majority confirm that this
+    /// node still leads. Then sends the replies of the requests that wrote nothing. On failure,
+    /// ends the leader epoch.
     async fn commit_and_reply(
         &self,
         epoch: u64,
@@ -242,8 +256,8 @@ impl Strict {
                 self.outages().notify();
             }
             let time = self.time();
-            // Called for its side effect: a node that executes no batch must also notice when its
-            // clock jumps.
+            // Called for its side effect: it records when this node's clock has jumped, also while
+            // the node executes no requests.
             self.is_offset_suspect();
             let leader = leaders.borrow_and_update().clone();
             let catalog = self.applied_catalog();
@@ -288,7 +302,8 @@ impl Strict {
         }
     }
 
-    /// Proposes the next change of the catalog that no client requests, unless one is in flight.
+    /// Proposes the next housekeeping change of the catalog (see [`Strict::next_change`]), unless
+    /// the previous one is still in flight.
     fn propose_own_change(self: &Arc<Self>, tasks: &mut LeaderTasks, time: TimeReport) {
         let catalog = self.applied_catalog();
         let change = catalog.as_ref().and_then(|catalog| self.next_change(tasks, catalog, time));
@@ -303,8 +318,9 @@ impl Strict {
         }
     }
 
-    /// Returns the most urgent change that the catalog needs: a new time offset, the end of an
-    /// expired reservation, or the current member ids.
+    /// Returns the most urgent housekeeping change of the catalog. In order of urgency, that is a
+    /// new offset after a jump of the clocks, the end of an expired reservation of a database
+    /// number, or an update of the nodes' Raft member ids.
     fn next_change(
         &self,
         tasks: &mut LeaderTasks,
@@ -326,8 +342,9 @@ impl Strict {
         offset.map(CatalogChange::Offset).or(release).or(member_ids.map(CatalogChange::MemberIds))
     }
 
-    /// Returns the member ids of the Raft group, and the logged ids of known nodes that are no
-    /// longer in the group.
+    /// Returns the member ids that the catalog should have, each with its node's name. These are
+    /// the current members of the Raft group, and the last ids of nodes that are still in the
+    /// cluster but no longer in the group.
     fn member_ids_to_log(&self, catalog: &Catalog) -> BTreeMap<u64, String> {
         let present = self.group().members_by_id();
         let mut member_ids = catalog.data.member_ids.clone();
@@ -349,7 +366,7 @@ impl Backend for Strict {
     type BackgroundWork = PendingWork;
     type Computed = ComputedBatch;
 
-    // Each commit flushes the disks, so it pays to wait for more calls.
+    // Each commit needs an fsync, so it pays to wait for more calls to share the commit.
     const GATHER_THRESHOLD: usize = 8;
 
     fn sequencer(&self) -> &Sequencer<Strict> {
@@ -375,8 +392,8 @@ impl Backend for Strict {
             _ = epochs.wait_for(|begun| begun.id == epoch) => {}
             () = tokio::time::sleep(STRICT_EXPIRY_INTERVAL) => return false,
         }
-        // Wait while the time of the log may be wrong: a lock that began at a wrong time would end
-        // at a wrong time.
+        // Execute nothing while this node's time may be wrong. For example, a lock with a TTL that
+        // was taken at a wrong time would also expire at a wrong time.
         let time = self.time().time;
         if !self.is_current() || !self.timeline().allows(time) || self.is_offset_suspect() {
             tokio::time::sleep(STRICT_EXPIRY_INTERVAL / 50).await;
@@ -412,7 +429,8 @@ impl Backend for Strict {
         if needs_gc && table.with_writer(|writer| writer.collect_garbage_into(&mut entry)) {
             self.request_garbage_collection(table);
         }
-        // A job that arrived after `has_jobs` was read must wait, because the entry's time may lag.
+        // If `has_jobs` was false, the entry may have been given a slightly old time. So a job that
+        // has arrived since must wait for the next batch.
         if has_jobs {
             batch.execute(|job, execution| {
                 replies

@@ -2,8 +2,9 @@
 //!
 //! # A request
 //!
-//! Suppose that a client of node B sends `INCR n`, and that A leads epoch 81. B registers the
-//! caller, sends the request to A once, and waits. One of these things happens:
+//! Suppose that a client of node B sends `INCR n`, and that A leads epoch 81. A *leader epoch* is a
+//! span of the log in which one process executes all requests. B registers the caller, sends the
+//! request to A once, and waits. One of these things happens:
 //!
 //! - B applies an entry that contains its reply, and returns the reply.
 //! - The request wrote nothing, so A sends the reply in a message with a log index. B returns the
@@ -19,8 +20,10 @@
 //! Its clients should then move to another node, but only if another node can serve them. So each
 //! node that serves says so by a [`ServingAnnouncement`].
 //!
-//! A node that has not caught up with the log also cannot be sure which tables exist. The last
-//! methods of [`Strict`] here report that, from the hints in the [`CatalogView`].
+//! A node that has not caught up with the log also cannot be sure which tables exist. It only has
+//! *hints*: the table names and database numbers that its peers and its snapshot files mention (see
+//! [`CatalogView`]). The last methods of [`Strict`] here compare the hints with the *published
+//! catalog*, the list of strict tables that users see.
 
 use super::state::{Strict, StrictMessage, encode};
 use super::visible_catalog::CatalogView;
@@ -47,7 +50,8 @@ use tombolo_status::StrictStatus;
 /// alone is not enough, because a node that was busy or suspended has not tried to reach a leader.
 const OUTAGE_TICKS: u64 = 6;
 
-/// Prefix of the private topics by which nodes announce that they serve. The node's name follows.
+/// Prefix of the private pub/sub topics by which nodes announce that they can serve the strict
+/// tables. The node's name follows. See [`ServingAnnouncement`].
 const SERVING_TOPICS: &str = "\0tombolo:strict ";
 
 /// Where a request goes: to a table or the catalog, on the leader of `epoch`.
@@ -55,13 +59,16 @@ struct Destination<'t> {
     /// The link to the leader. `None` for this node.
     link: Option<Arc<Link>>,
     epoch: u64,
-    /// `None` for the catalog.
+    /// The table of the request, or `None` for a change of the catalog, such as creating a table.
     table: Option<&'t RawTable>,
 }
 
 impl Strict {
-    /// Has the leader execute `call`, or passes a read barrier if `call` is `None`. When this
-    /// returns a reply, this node has applied every entry that the reply depends on.
+    /// Has the leader execute `call`. When this returns a reply, this node has applied every entry
+    /// that the reply depends on.
+    ///
+    /// If `call` is `None`, this is a read barrier: afterwards this node has every write that was
+    /// committed before.
     ///
     /// `leader_timeout` limits the time in which this node has no leader, or does not keep up with
     /// its leader. It does not limit how long the leader works on the call.
@@ -111,7 +118,8 @@ impl Strict {
             let replied = self.wait_with_leader(table, leader_timeout, replied).await;
             let (reply, index) = replied.flatten().unwrap_or((Reply::Uncertain, 0));
             match reply {
-                // All that the request may have written is gone with its table.
+                // The table was dropped, so it no longer matters whether the request has written to
+                // it.
                 Reply::Uncertain if table.is_some_and(RawTable::is_dropped) => {
                     return Err(WriteError::TableDropped);
                 }
@@ -128,8 +136,8 @@ impl Strict {
                     let reason = "the leader has no strict table of this name; see its status";
                     return Err(WriteError::NoMajority(reason.to_owned()));
                 }
-                // The leader lacks the table, or the epoch has ended. A barrier can be repeated
-                // even if its result is uncertain.
+                // Try again: the leader lacks the table, or its epoch has ended. An uncertain
+                // result gets here only for a read barrier, which is safe to repeat.
                 Reply::Uncertain | Reply::Retry => sleep(STRICT_LEADER_POLL_INTERVAL / 100).await,
                 reply => {
                     let mut applied = self.watch_applied_index();
@@ -174,8 +182,8 @@ impl Strict {
         self.engine().mesh().named(name).filter(|link| link.incarnation().0 == leader).map(Some)
     }
 
-    /// Sends a request to the leader of the applied epoch. Returns `None` if nothing was sent, for
-    /// example because that leader cannot be reached.
+    /// Sends a request to the leader whose epoch is the last one in this node's applied log.
+    /// Returns `None` if nothing was sent, for example because that leader cannot be reached.
     ///
     /// Poll the returned future at once. It resolves to the reply and its log index. Dropping it
     /// later asks the leader to cancel the call.
@@ -250,7 +258,8 @@ impl Strict {
         }
     }
 
-    /// Returns the names of the linked nodes, and of this one, that have a [`ServingAnnouncement`].
+    /// Returns the names of the nodes that currently say that they can serve the strict tables,
+    /// among this node and its linked peers. See [`ServingAnnouncement`].
     pub(crate) fn serving_nodes(&self) -> Vec<String> {
         let topics =
             self.engine().links().topics().subscriber_counts_of_linked(SERVING_TOPICS.as_bytes());
@@ -279,7 +288,8 @@ impl Strict {
             .then(|| self.unavailable())
     }
 
-    /// Waits until this node has an outage, and returns the reason.
+    /// Waits until this node has an *outage*: it has not kept up with a Raft leader for longer than
+    /// an election takes. Returns the reason.
     pub(crate) async fn next_outage(&self) -> String {
         loop {
             let notified = self.outages().notified();
@@ -331,19 +341,22 @@ impl Strict {
         self.engine().lifecycle().unless_ended(loaded).await;
     }
 
-    /// Returns a reason if the log may have a table that this node does not know yet: the table
-    /// `only`, or with `None` any table or database number.
+    /// Returns a message for the user if the Raft log may have a strict table that this node has
+    /// not applied yet. `only` restricts the check to the table of that name. With `None`, any
+    /// table or database number counts.
     pub(crate) fn may_lack(&self, only: Option<&str>) -> Option<String> {
         let is_lacking = self.visible().borrow().lacks_hinted(only);
         is_lacking.then(|| {
-            // All nodes may have lost the group's files. Then only a new group ends the wait.
+            // Request a new Raft group in case there is none. If all nodes have lost the group's
+            // files, this node could otherwise never catch up.
             self.group().want();
             self.unavailable()
         })
     }
 
-    /// Waits while `name` is hinted as a strict table, but is not in the published catalog.
-    /// Afterwards this node either has the table, or knows of no strict table with that name.
+    /// Waits while a peer or a snapshot file says that `name` is a strict table, but this node has
+    /// not found that table in the log yet. Afterwards this node either has the table, or knows of
+    /// no strict table with that name.
     pub(crate) async fn wait_until_known(
         &self,
         name: &str,
@@ -353,7 +366,8 @@ impl Strict {
         let is_known = |visible: &CatalogView| !visible.lacks_hinted(Some(name));
         let known = async {
             while timeout(STRICT_TICK, visible.wait_for(is_known)).await.is_err() {
-                // All nodes may have lost the group's files. Then only a new group ends the wait.
+                // Request a new Raft group in case there is none. If all nodes have lost the
+                // group's files, this wait could otherwise never succeed.
                 self.group().want();
             }
         };
@@ -363,7 +377,8 @@ impl Strict {
             .map_err(|_| CatalogError::NoMajority(self.unavailable()))
     }
 
-    /// Returns the name of the strict table that has this database number in the published catalog.
+    /// Returns the name of the strict table that has this database number, among the tables that
+    /// users currently see.
     pub(crate) fn table_of_number(&self, number: u8) -> Option<String> {
         Some(self.visible().borrow().catalog()?.numbered(number)?.name().to_owned())
     }
@@ -385,7 +400,8 @@ impl Strict {
                 .then(|| format!("database {number} is being assigned to a strict table"));
         }
         let has_group = visible.stage() == Stage::Loading || visible.hinted_names().is_some();
-        // All nodes may have lost the group's files. Then only a new group ends the wait.
+        // Request a new Raft group in case there is none. If all nodes have lost the group's files,
+        // this node could otherwise never catch up.
         visible.hinted_names().inspect(|_| self.group().want());
         drop(visible);
         let remedy = if !is_current && (has_group || self.group().is_bound()) {
@@ -401,7 +417,8 @@ impl Strict {
         ))
     }
 
-    /// Waits until the number of published catalogs differs from `known`, and returns that number.
+    /// Waits until the list of strict tables that users see has been updated. Returns the total
+    /// number of updates so far, which the caller passes as `known` in its next call.
     pub(crate) async fn changed(&self, known: u64) -> u64 {
         let mut visible = self.visible().subscribe();
         visible
@@ -411,11 +428,12 @@ impl Strict {
     }
 }
 
-/// Tells the linked nodes that this node serves the strict tables. The announcement is a
-/// subscription, so it ends with the link or the process.
+/// Tells the linked nodes that this node can serve the strict tables. The announcement is a pub/sub
+/// subscription to a private topic, so it ends with the link or the process.
 ///
-/// It also ends long before this node has an [outage](Strict::outage). So when all nodes lose their
-/// leader together, the first one with an outage finds no announcement, and keeps its clients.
+/// A node with an [outage](Strict::outage) normally sends its clients away only if another node has
+/// an announcement. A node that loses its leader ends its announcement long before it reports an
+/// outage. So if all nodes lose their leader together, they keep their clients.
 #[derive(Default)]
 pub(super) struct ServingAnnouncement {
     serves_since: Option<Instant>,

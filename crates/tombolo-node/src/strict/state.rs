@@ -4,6 +4,9 @@
 //! The fields of [`Strict`] are private to this file. The other files of the module add the
 //! protocol, and change the state only through the methods here and those of its parts.
 //!
+//! A *leader epoch* is a span of the log in which one process executes all requests. The *catalog*
+//! is the list of strict tables, and to *publish* it is to show these tables to users.
+//!
 //! A [`LogCommand`] or [`StrictMessage`] is only a header, encoded with `postcard`. Its payload
 //! follows it as raw bytes, so that a large value need not be encoded again. `postcard` identifies
 //! a variant by its position, so the order of the variants is part of the disk and wire formats.
@@ -40,8 +43,8 @@ pub(super) fn clocks() -> ClockReadings {
 /// after the same entry, apart from garbage such as expired records, which each node frees by
 /// itself.
 ///
-/// Invariant: every caller that waits in `sequencer` registered in the applied epoch. When another
-/// epoch begins, all of them get a reply.
+/// Invariant: every caller that waits in `sequencer` has sent its request in the leader epoch that
+/// this node has last applied. When another epoch begins, all these callers get a reply.
 pub(crate) struct Strict {
     engine: Arc<Engine>,
     group: Arc<Group>,
@@ -55,7 +58,8 @@ pub(crate) struct Strict {
     /// The catalog as of the last applied entry. `None` until the first leader epoch has begun.
     /// Invariant: each table is stored under its own id.
     applied_catalog: ArcSwapOption<Catalog>,
-    /// The catalog that users see. It follows `applied_catalog` once this node has caught up.
+    /// The list of strict tables that users see. It equals `applied_catalog` once this node has
+    /// caught up with the log, and does not show each step while the node replays old entries.
     visible: VisibleCatalog,
     timeline: Mutex<Timeline>,
     outages: OutageMonitor,
@@ -125,12 +129,14 @@ impl Strict {
         self.applied_index.send_replace(index);
     }
 
-    /// Returns the catalog as of the last applied entry, or `None` before the first leader epoch.
+    /// Returns the list of strict tables as of the last applied entry, or `None` before the log's
+    /// first `Begin` entry.
     pub(super) fn applied_catalog(&self) -> Option<Arc<Catalog>> {
         self.applied_catalog.load_full()
     }
 
-    /// Replaces the applied catalog. Users see the new catalog only once it is published.
+    /// Replaces the list of strict tables that belongs to the applied log. Users see the new list
+    /// only after a call of `publish`.
     pub(super) fn set_applied_catalog(&self, catalog: Option<Catalog>) {
         debug_assert!(catalog.iter().flat_map(|it| &it.tables).all(|(id, it)| it.id() == *id));
         self.applied_catalog.store(catalog.map(Arc::new));
@@ -196,12 +202,12 @@ impl Strict {
         self.timeline.lock().is_offset_suspect(offset, monotonic().0 as i64, || wall().0 as i64)
     }
 
-    /// Returns a table of the applied catalog.
+    /// Returns the strict table with this id, as of the last applied entry.
     pub(super) fn table(&self, id: TableId) -> Option<RawTable> {
         self.applied_catalog.load().as_ref()?.tables.get(&id).cloned()
     }
 
-    /// Returns all tables of the applied catalog.
+    /// Returns all strict tables, as of the last applied entry.
     pub(super) fn tables(&self) -> Vec<RawTable> {
         self.applied_catalog
             .load()
@@ -262,8 +268,9 @@ impl OutageMonitor {
 pub(super) enum LogCommand {
     /// Begins a leader epoch. The first such entry of a log also creates the empty catalog.
     Begin(LeaderEpoch),
-    /// The writes and replies of one batch follow. The entry is ignored if another epoch has begun
-    /// before it in the log, because its table may have changed since the batch was executed.
+    /// The writes and replies of one batch of requests follow. `epoch` is the leader epoch in which
+    /// they were executed. The entry is ignored if a newer epoch has begun earlier in the log,
+    /// because the table may have changed since that execution.
     Batch { epoch: u64, table: u64 },
     /// A change of the catalog follows. `request` is the requester's incarnation and its number for
     /// the request. The entry is ignored in another epoch, because the requester then sends the
@@ -283,10 +290,14 @@ pub(super) enum StrictMessage {
     Reply { number: u64, index: u64, refusal: Option<RequestRefusal> },
     /// A request for the leader to log a change of the catalog. The change follows.
     Change { epoch: u64, number: u64 },
-    /// Requests a `Reply` as soon as the receiver has published this version of the catalog.
+    /// Requests a `Reply` as soon as the receiver's users see at least this version of the catalog,
+    /// the list of strict tables.
     Await { number: u64, version: u64 },
-    /// The sender knows of a Raft group, whose tables may have these names and database numbers. It
-    /// is sent on each new link, and again when the sender gets its first catalog or new hints.
+    /// Names and database numbers that may belong to strict tables. A receiver that has not caught
+    /// up with the log gives them to no other table.
+    ///
+    /// A node that knows of a Raft group sends this message on each new link, and again when it
+    /// first loads its strict tables or gets new hints itself.
     Hints { names: Vec<String>, numbers: Vec<u8> },
     /// A node's time for the strict tables, which it sends to its leader at every tick.
     Time(TimeReport),
@@ -299,12 +310,13 @@ pub(super) enum StrictMessage {
 pub(super) enum RequestRefusal {
     /// The leader does not know the table, or the requester should retry for another reason.
     Retry,
-    /// The [number](Refused::number) of a refusal.
+    /// The leader has refused the request. Contains the reason, encoded by [`Refused::number`].
     Refused(usize),
 }
 
 impl RequestRefusal {
-    /// Splits the reply to a request that wrote nothing into the parts of its message.
+    /// Converts the reply to a request that wrote nothing for a [`StrictMessage::Reply`]: returns
+    /// the field `refusal`, and the payload.
     pub(super) fn of(reply: &Reply) -> (Option<RequestRefusal>, &[u8]) {
         match reply {
             Reply::Executed(done) => (None, done.payload.as_deref().unwrap_or_default()),

@@ -2,7 +2,8 @@
 //!
 //! Suppose that the lock `job` has 30 s left, and NTP moves all clocks an hour ahead. If the tables
 //! followed the clocks, `job` would be free at once, while its owner still works. So the tables use
-//! the cluster time plus an *offset*, which is stored in the log.
+//! the *cluster time*, the wall-clock time on which the nodes agree, plus an *offset*, which is
+//! stored in the log.
 //!
 //! 1. When the cluster time jumps, each node goes on by its monotonic clock. Its own offset then
 //!    differs from the logged offset, here by minus one hour.
@@ -11,7 +12,8 @@
 //!    only one node's clock has jumped, and that node soon returns to the logged offset.
 //!
 //! A monotonic clock can be wrong too, for example after a virtual machine was suspended. So the
-//! leader also compares its own time with the reports, and logs no time that a majority refutes.
+//! leader also compares its own time with the reports, and logs no time that is far ahead of what a
+//! majority of the voters has reported.
 //!
 //! All times here are in milliseconds. [`Timeline`] reads no clock itself.
 
@@ -21,10 +23,12 @@ use std::collections::BTreeMap;
 /// The lower limit of [`Timeline::tolerance`].
 const MIN_TOLERANCE_MS: i64 = 1_000;
 
-/// The age that a voter's report may have when the leader uses it.
+/// The age that the leader assumes at most for a voter's [`TimeReport`]. The leader's time may be
+/// ahead of a report by this much without being wrong.
 const MAX_REPORT_AGE_MS: i64 = 1_000;
 
-/// The time after which a node that has a leader discards an offset that the leader has not logged.
+/// After a jump of its clock, a node keeps its own offset for this long. If it has a leader, and
+/// the leader has not logged that offset by then, the node returns to the logged offset.
 const MAX_DIVERGENCE_MS: i64 = 10_000;
 
 /// The time that the nodes need to notice that all clocks have jumped back, and to log the new
@@ -62,15 +66,16 @@ pub(super) struct Timeline {
     diverged_since: Option<i64>,
     /// The latest report of each other node, by name.
     reports: BTreeMap<String, TimeReport>,
-    /// The latest time that enough other voters have reached to form a majority with this node. It
-    /// is 0 if too few have reported, and `None` if this node is the only voter.
+    /// The latest time that a majority of the voters has reached, counting this node as one of
+    /// them. For example, with five voters it is the second latest time among the other four. It is
+    /// 0 if too few have reported, and `None` if this node is the only voter.
     confirmed: Option<i64>,
     /// The earliest time among the reports of the other voters.
     earliest: Option<i64>,
     /// The monotonic time since which this node's time has been beyond [`Timeline::limit`].
     refuted_since: Option<i64>,
-    /// The monotonic time since which this machine's wall clock has not matched a large logged
-    /// offset.
+    /// The monotonic time at which this node noticed that its wall clock has jumped while the
+    /// logged offset is large. See [`Timeline::is_offset_suspect`].
     clock_moved_since: Option<i64>,
 }
 
@@ -83,9 +88,11 @@ impl Timeline {
 
     /// Returns this node's time, given the logged `offset`.
     ///
-    /// Normally that is the cluster time plus `offset`. If the sum has jumped, the node goes on by
-    /// its monotonic clock for up to [`MAX_DIVERGENCE_MS`]. If the sum is behind the log's last
-    /// entry, the node goes on by its monotonic clock for as long as that lasts.
+    /// Normally that is the cluster time plus `offset`. In two cases the node ignores this sum, and
+    /// lets its time advance with its monotonic clock:
+    /// - The sum has jumped. The node ignores it for up to [`MAX_DIVERGENCE_MS`].
+    /// - The sum is behind the time of the log's last entry. The node ignores it until it has
+    ///   caught up.
     pub(super) fn read(&mut self, now: ClockReadings, offset: i64) -> TimeReport {
         let agreed = now.cluster + offset;
         let own = now.monotonic + self.ahead;
@@ -106,9 +113,10 @@ impl Timeline {
 
     /// Sets this node's time when the node has caught up with the log.
     ///
-    /// A positive `offset` makes up for clocks that jumped back. They may have been corrected while
-    /// no node ran, and the offset would then expire keys early. So it is used only if the cluster
-    /// time is still behind the last entry. A lock may end late, but never early.
+    /// A positive `offset` makes up for clocks that jumped back. The clocks may have been corrected
+    /// while no node ran, and the offset would then expire keys early. So a positive offset is used
+    /// only if the cluster time is still behind the log's last entry. Keys, such as locks, may then
+    /// expire late, but never early.
     pub(super) fn resume(&mut self, now: ClockReadings, offset: i64) {
         let may_be_back = now.cluster + self.tolerance >= self.last_entry_time;
         self.reset(now, if may_be_back { offset.min(0) } else { offset });
@@ -120,8 +128,8 @@ impl Timeline {
         self.ahead = now.cluster + offset - now.monotonic;
     }
 
-    /// Restarts the wait of [`MAX_DIVERGENCE_MS`]. Call this while there is no leader that could
-    /// log this node's offset.
+    /// Lets this node keep its own offset for another [`MAX_DIVERGENCE_MS`], instead of returning
+    /// to the logged offset. Call this while there is no leader that could log this node's offset.
     pub(super) fn keep_own_offset(&mut self) {
         self.diverged_since = None;
     }
@@ -131,7 +139,8 @@ impl Timeline {
         self.last_entry_time = self.last_entry_time.max(time);
     }
 
-    /// Returns the latest time that the leader may use.
+    /// Returns the latest time that the leader may put into a log entry: slightly more than a
+    /// majority of the voters has reported.
     pub(super) fn limit(&self) -> i64 {
         self.confirmed
             .map_or(i64::MAX, |time| time.saturating_add(self.tolerance + MAX_REPORT_AGE_MS))
@@ -144,7 +153,8 @@ impl Timeline {
             && self.earliest.is_none_or(|it| it <= time + self.tolerance + MAX_REPORT_AGE_MS)
     }
 
-    /// Returns true if the logged `offset` may be about to change, so that the leader should wait.
+    /// Returns true if the logged `offset` may be about to change, so that the leader should
+    /// execute no requests for now.
     ///
     /// For example, all clocks jumped a day ahead, and the offset is minus one day. Now this
     /// machine's wall clock jumps back. The other clocks may have done the same, and the old offset
@@ -172,8 +182,8 @@ impl Timeline {
         self.reports.retain(|name, _| is_kept(name));
     }
 
-    /// Returns the reports of the voters `others`, and how many of those voters form a majority
-    /// with this node.
+    /// Returns the reports of the other voters, whose names are `others`, and the number of other
+    /// voters that this node needs for a majority.
     fn reports_of(&self, others: &[String]) -> (Vec<TimeReport>, usize) {
         let reports = others.iter().filter_map(|name| self.reports.get(name).copied());
         (reports.collect(), others.len().div_ceil(2))
@@ -188,7 +198,8 @@ impl Timeline {
             needed.checked_sub(1).map(|at| reports.get(at).map_or(0, |report| report.time));
     }
 
-    /// Corrects this node's time if the voters refute it. Call this after each report of a voter.
+    /// Corrects this node's time if it is far ahead of or behind the times that the voters have
+    /// reported. Call this after each report of a voter.
     ///
     /// A time that is too far ahead is corrected only after [`MAX_REPORT_AGE_MS`], because a single
     /// report may have been delayed.

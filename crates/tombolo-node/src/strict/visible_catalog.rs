@@ -1,4 +1,5 @@
-//! The catalog of strict tables that users see, which can differ from the applied catalog.
+//! The list of strict tables (the *catalog*) that users see. It can differ from the catalog as of
+//! the last applied log entry. To *publish* a catalog is to show it to users.
 //!
 //! A restarted node replays old log entries. If users saw each step, a table could vanish and
 //! reappear. So the node publishes the catalog from its files once, and publishes later changes
@@ -15,7 +16,8 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tombolo_raft::Stage;
 
-/// The published catalog and the hints. Tasks can wait for changes of either.
+/// The list of strict tables that users see, and the *hints*: names and database numbers of strict
+/// tables that this node may not have applied yet. Tasks can wait for changes of either.
 ///
 /// Once the Raft group runs, every change is made under the lock of the node machine.
 #[derive(Default)]
@@ -39,14 +41,14 @@ impl VisibleCatalog {
         });
     }
 
-    /// Sets the hints to the `names` of the strict tables that have snapshot files on this node.
-    /// Call this before the Raft group runs.
+    /// Records that these `names` may belong to strict tables, because this node has snapshot files
+    /// of such tables. Call this before the Raft group runs.
     pub(super) fn set_hints_from_files(&self, names: BTreeSet<String>) {
         self.modify(|view| view.hinted_names = Some(names));
     }
 
-    /// Adds the hints of a peer. Returns true if one of them is new. The caller has checked that
-    /// this node has not caught up.
+    /// Adds the names and database numbers of the strict tables that a peer knows. Returns true if
+    /// one of them is new. Call this only while this node has not caught up with the log.
     pub(super) fn add_peer_hints(&self, names: Vec<String>, numbers: Vec<u8>) -> bool {
         let mut is_new = false;
         self.modify(|view| {
@@ -100,12 +102,12 @@ pub(super) struct CatalogView {
 }
 
 impl CatalogView {
-    /// Returns the published catalog, or `None` before the first one.
+    /// Returns the list of strict tables that users see, or `None` before the node has loaded one.
     pub(super) fn catalog(&self) -> Option<&Catalog> {
         self.catalog.as_deref()
     }
 
-    /// Returns the number of catalogs that were published so far.
+    /// Returns how often the list of strict tables that users see has been updated.
     pub(super) fn changes(&self) -> u64 {
         self.changes
     }
@@ -114,14 +116,15 @@ impl CatalogView {
         self.stage
     }
 
-    /// Returns the names from this node's files and from its peers. An empty set means that a peer
-    /// knows of a Raft group, but of no table.
+    /// Returns the names that may belong to strict tables, according to this node's snapshot files
+    /// and its peers. An empty set means that a peer knows of a Raft group, but of no table.
     pub(super) fn hinted_names(&self) -> Option<&BTreeSet<String>> {
         self.hinted_names.as_ref()
     }
 
-    /// Returns the hinted names that came from peers. Only these are passed on to other peers,
-    /// because a snapshot file may have outlasted its Raft group.
+    /// Returns the names of the strict tables that peers have announced. Only these names are
+    /// passed on to other peers, and not those from snapshot files, because such a file may be left
+    /// over from a Raft group that no longer exists.
     pub(super) fn names_from_peers(&self) -> &BTreeSet<String> {
         &self.names_from_peers
     }
@@ -131,8 +134,9 @@ impl CatalogView {
         &self.hinted_numbers
     }
 
-    /// Returns true if the published catalog lacks the hinted table `only`. With `None`, returns
-    /// true if it lacks any hinted table or database number.
+    /// Returns true if a peer or a snapshot file has named a strict table that users cannot see on
+    /// this node yet. `only` restricts the check to the table of that name. With `None`, a missing
+    /// database number counts too.
     pub(super) fn lacks_hinted(&self, only: Option<&str>) -> bool {
         let has_name = |name| self.catalog.as_ref().is_some_and(|it| it.named(name).is_some());
         let has_number =

@@ -35,10 +35,10 @@ pub(crate) struct LinkActivity {
     received: AtomicU64,
     /// The time at which bytes last arrived on the data connection.
     data_received: AtomicU64,
-    /// The send time of the oldest outstanding heartbeat. If none is outstanding, the value is at
-    /// most `received`.
+    /// The send time of the oldest regular ping that the peer has not answered. If all are
+    /// answered, the value is at most `received`.
     heartbeat_sent: AtomicU64,
-    /// The time of the latest probe.
+    /// The send time of the latest probe, which is an extra ping for a peer that seems late.
     probe_sent: AtomicU64,
     /// The shortest round trip in microseconds. The latest one may include a pause of either node.
     shortest_round_trip: AtomicU64,
@@ -87,8 +87,9 @@ impl LinkActivity {
         self.shortest_round_trip.fetch_min(micros, Relaxed);
     }
 
-    /// Records a probe and returns true, unless bytes have arrived within the last tick, or the
-    /// previous probe is still outstanding.
+    /// Returns true if a probe, an extra ping, should be sent now, and records it as sent. No probe
+    /// is needed if bytes have arrived within the last tick, or if the previous probe is still
+    /// unanswered.
     pub(super) fn begin_probe(&self, now: Millis) -> bool {
         let is_due = now.since(self.received()) >= millis(TICK)
             && self.outstanding(&self.probe_sent).is_none();
@@ -106,7 +107,8 @@ impl LinkActivity {
     /// Subtracts a pause of this process from the peer's silence. The peer may have sent bytes
     /// during the `paused` milliseconds, which this process could not read.
     pub(crate) fn discount_pause(&self, paused: u64, now: Millis) {
-        // `received` must not move into the future, or it would hide a silence that begins now.
+        // `received` must not move into the future. Otherwise a peer that stops responding now
+        // would be noticed too late.
         self.received.fetch_add(paused.min(now.since(self.received())), Relaxed);
         self.heartbeat_sent.store(0, Relaxed);
         self.note_data_received(now);
@@ -117,7 +119,8 @@ impl LinkActivity {
         now.since(Millis(self.data_received.load(Relaxed)))
     }
 
-    /// Returns the age of the outstanding heartbeat in milliseconds, or 0 if there is none.
+    /// Returns the age in milliseconds of the oldest regular ping that the peer has not answered,
+    /// or 0 if there is none.
     pub(crate) fn heartbeat_age(&self, now: Millis) -> u64 {
         self.outstanding(&self.heartbeat_sent).map_or(0, |sent| now.since(sent))
     }
@@ -146,14 +149,17 @@ impl LinkActivity {
 /// The probe is one ping on each of the two connections. A then expects proof for each direction:
 ///
 /// - **From B to A:** any byte on the data connection.
-/// - **From A to B:** a *receipt*. The pong on the data connection is a receipt, but it may wait
-///   behind B's ops for seconds. So B also adds a `SyncProcessed` frame to a pong on the control
-///   connection, if it has read any byte of the data connection since the previous pong.
+/// - **From A to B:** a *receipt*, which is any proof that B reads the data connection.
 ///
-/// The measured *stall* is the time for which a proof has been missing. It grows from one probe to
-/// the next, unless B has sent nothing on any connection for the probe timeout. Such a silence
-/// makes B unresponsive anyway. Every shorter silence must count: if the control connection has
-/// failed too, one Pub/Sub message every half second satisfies all of A's ordinary probes.
+/// The pong on the data connection is a receipt, but it may wait behind B's ops for seconds. So B
+/// also adds a `SyncProcessed` frame to a pong on the control connection, if it has read any byte
+/// of the data connection since the previous pong.
+///
+/// The *stall* is the time for which one of the two proofs has been missing. It grows from one
+/// probe to the next. It stops growing while B has sent nothing on any connection for the probe
+/// timeout, because ordinary probes then find B unresponsive anyway. Shorter silences do count. For
+/// example, if only the topics connection works, a Pub/Sub message every half second satisfies all
+/// ordinary probes, and only the stall reveals the failure.
 ///
 /// Invariant: a pause of B adds at most about one probe timeout to the stall, and a pause of A at
 /// most two probe intervals. So neither pause alone makes the data probes overdue, and nor does a
@@ -169,10 +175,11 @@ pub(super) struct DataProbes {
 struct ProbeHistory {
     /// The time of the latest probe.
     sent: Millis,
-    /// Milliseconds before `sent` for which probes have had no receipt.
+    /// The milliseconds, up to the time `sent`, for which the probes have brought no proof that the
+    /// peer reads the data connection.
     outbound_stall: u64,
-    /// Milliseconds before `sent` for which no byte has arrived on the data connection after a
-    /// probe.
+    /// The milliseconds, up to the time `sent`, for which the probes have been followed by no byte
+    /// on the data connection.
     inbound_stall: u64,
 }
 
@@ -189,8 +196,9 @@ impl DataProbes {
         self.receipt.store(now.0, Relaxed);
     }
 
-    /// Records a probe and returns true, unless the previous probe is less than an interval old. If
-    /// the previous probe has failed, the time since then is added to the stall.
+    /// Returns true if a data probe is due, and records it as sent. None is due if the previous
+    /// probe is less than one interval old. If the previous probe has failed, the time since then
+    /// is added to the result of [`DataProbes::stalled_for`].
     pub(super) fn begin(
         &self,
         now: Millis,
@@ -226,7 +234,8 @@ impl DataProbes {
         self.stalls(&self.history.lock(), received).into_iter().flatten().max().unwrap_or(0)
     }
 
-    /// Returns the outbound and the inbound stall, or `None` where the latest probe has succeeded.
+    /// Returns the milliseconds for which the probes have failed: first towards the peer, then from
+    /// the peer. A direction is `None` if the latest probe has succeeded in it.
     fn stalls(&self, history: &ProbeHistory, received: LastReceived) -> [Option<u64>; 2] {
         let receipt = Millis(self.receipt.load(Relaxed));
         [

@@ -14,8 +14,9 @@
 //! a system call. And the first writer that is going to wait [claims](Delegation::claim_flush) the
 //! next flush. It lets the other ready tasks write, and then flushes for all of them.
 //!
-//! A claim also marks the end of a batch. Tasks that collect their requests for the leader register
-//! a [job](Delegation::before_flush), which sends those requests just before the flush.
+//! A claimed flush is also the moment at which all ready tasks have made their calls. So tasks that
+//! combine their calls into one request for the leader register a [job](Delegation::before_flush),
+//! which sends that request just before the flush.
 //!
 //! An application may block a thread, or stop polling a future, and that must not delay its other
 //! tasks. So a watchdog on the node's thread takes over.
@@ -23,8 +24,9 @@
 //! Invariant: whenever a job is delegated, [`Delegation::watch`] does that job itself after
 //! [`WATCHDOG_INTERVAL`], unless the application has done it by then.
 //!
-//! Exception: a claim is not watched until its writer yields, or another writer relies on it. So a
-//! lone writer never starts the watchdog, whose timer would make each write 5 % slower.
+//! Exception: a claim starts the watchdog only when its writer yields, or when another writer
+//! relies on the claim. So a lone writer never starts the watchdog, whose timer would make each
+//! write 5 % slower.
 //!
 //! A node on the application's runtime delegates nothing, because its wake-ups are cheap.
 
@@ -36,19 +38,23 @@ use std::task::Waker;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Number of waiters from which only the first is woken by the node.
+/// If at least this many tasks are to be woken, the node wakes only the first, which then wakes the
+/// others.
 const MIN_DELEGATED_WAITERS: usize = 4;
 
-/// Maximum number of times that the writer with the claim yields to other tasks.
+/// The maximum number of times that the writer which has promised the next flush yields, so that
+/// other tasks can add their writes.
 const MAX_YIELDS: usize = 8;
 
-/// States of the watchdog. `IDLE`: it sleeps until it is notified. `TIMING`: its timer runs.
-/// `NEEDED`: a job was delegated since the timer was started, so the timer must run once more.
+/// The states of the watchdog, which does delegated jobs if the application fails to:
+/// - `IDLE`: it sleeps until it is notified.
+/// - `TIMING`: its timer runs.
+/// - `NEEDED`: a job was delegated since the timer was started, so the timer must run once more.
 const IDLE: u8 = 0;
 const TIMING: u8 = 1;
 const NEEDED: u8 = 2;
 
-/// The value of `Delegation::claim` while no writer has claimed the flush.
+/// The value of `Delegation::claim` while no writer has promised to do the next flush.
 const UNCLAIMED: usize = 0;
 
 /// Returns a number that no other running thread has, and that is not [`UNCLAIMED`].
@@ -61,7 +67,8 @@ fn thread_number() -> usize {
 /// Work that has to be done before the next flush. It must not block for long.
 pub(crate) type FlushJob = Box<dyn FnOnce() + Send>;
 
-/// The jobs that a node has left to the threads of the application.
+/// The work that a node with its own thread leaves to the application's threads, to save thread
+/// switches: flushing the links, and waking the tasks that wait for a reply.
 #[derive(Default)]
 pub(crate) struct Delegation {
     /// True if the node has a thread of its own, and has not ended. It is cleared under the lock of
@@ -70,11 +77,15 @@ pub(crate) struct Delegation {
     /// The [number of the thread](thread_number) on which a writer has promised to flush all links,
     /// or [`UNCLAIMED`]. A claim is ended under the lock of `flush_jobs`.
     claim: AtomicUsize,
-    /// Invariant: `flush_jobs` is empty unless the flush is claimed.
+    /// The jobs to run just before the promised flush.
+    ///
+    /// Invariant: `flush_jobs` is empty while `claim` is [`UNCLAIMED`].
     flush_jobs: Mutex<Vec<FlushJob>>,
-    /// A counter that each writer increments if it finds the flush already claimed.
+    /// A counter that a writer increments if another writer has already promised the next flush.
+    /// That other writer delays its flush for as long as the counter changes.
     writers: AtomicUsize,
-    /// The waiters that are ready, but that the first waiter has yet to wake.
+    /// The tasks whose wait has ended, but that the node has not woken. The one task that the node
+    /// did wake will wake them.
     unwoken: Mutex<Vec<Waker>>,
     /// True if `unwoken` is not empty. It changes under the lock of `unwoken`.
     has_unwoken: AtomicBool,
@@ -133,8 +144,10 @@ impl Delegation {
         waiters.into_iter().for_each(Waker::wake);
     }
 
-    /// Returns true if the caller has become the writer that flushes next. It must then call
-    /// [`Delegation::end_claim`], and flush.
+    /// Tries to make the caller responsible for the next flush of all links. Returns true on
+    /// success, and the caller must then call [`Delegation::end_claim`], and flush. Returns false
+    /// if another writer is responsible already, if the node has no thread of its own, or if it has
+    /// no peers.
     #[inline]
     pub(super) fn claim_flush(&self, has_peers: impl FnOnce() -> bool) -> bool {
         if !self.is_enabled() || !has_peers() {
@@ -150,8 +163,9 @@ impl Delegation {
         true
     }
 
-    /// Returns true if a writer has claimed the next flush, which will send the ops that the caller
-    /// has queued. Starts the watchdog if that writer is on another thread.
+    /// Returns true if a writer has promised the next flush, so that the caller need not arrange a
+    /// flush of its ops. If that writer is on another thread, this starts the watchdog, in case
+    /// that thread blocks.
     #[inline]
     pub(super) fn rely_on_claim(&self) -> bool {
         let claim = self.claim.load(SeqCst);
@@ -161,7 +175,8 @@ impl Delegation {
         claim != UNCLAIMED
     }
 
-    /// Tells the writer with the claim that other tasks are still writing.
+    /// Tells the writer that has promised the next flush that other tasks are still writing, so
+    /// that it waits for them.
     #[inline]
     fn note_writer(&self) {
         // This increment is not atomic. A lost update is harmless, because the value only has to
@@ -169,11 +184,12 @@ impl Delegation {
         self.writers.store(self.writers.load(Relaxed).wrapping_add(1), Relaxed);
     }
 
-    /// Yields until a turn of the caller's runtime has passed without a further writer, or until
-    /// the watchdog has flushed.
+    /// Lets the other ready tasks write before the caller flushes. Yields until no further task has
+    /// written during one yield, or until the watchdog has run.
     ///
-    /// Tokio wakes a task that yields only when the scheduler of its thread runs again. That never
-    /// happens if a task blocks the thread on a write, for example with `Write::wait`.
+    /// The watchdog is needed because Tokio wakes a task that yields only when the scheduler of its
+    /// thread runs again. That never happens if a task blocks the thread on a write, for example
+    /// with `Write::wait`.
     pub(super) async fn wait_for_writers(&self) {
         let watchdog_ran = self.watchdog_ran.notified();
         self.need_watchdog();
@@ -196,7 +212,8 @@ impl Delegation {
         }
     }
 
-    /// Runs `job` just before the claimed flush. If no flush is claimed, runs the job at once.
+    /// Runs `job` just before the flush that a writer has promised. If no writer has promised one,
+    /// runs the job at once.
     pub(crate) fn before_flush(&self, job: FlushJob) {
         let mut jobs = self.flush_jobs.lock();
         if self.is_flush_claimed() && self.is_enabled() {
@@ -214,8 +231,8 @@ impl Delegation {
         self.claim.load(SeqCst) != UNCLAIMED
     }
 
-    /// Does the jobs that wait for the flush, and makes later writers arrange a flush of their own.
-    /// The caller must flush afterwards.
+    /// Ends a writer's promise to flush: runs the jobs that wait for that flush, and makes later
+    /// writers arrange a flush of their own. The caller must flush afterwards.
     pub(super) fn end_claim(&self) {
         // Two passes. The first runs the jobs while the claim still stands, so that their writes do
         // not wake the node's thread. The second runs the jobs that were added meanwhile.
@@ -237,7 +254,8 @@ impl Delegation {
         }
     }
 
-    /// Runs the watchdog for as long as the node runs. It sleeps while nothing is delegated.
+    /// Runs the watchdog, which flushes and wakes tasks if the application's threads fail to do so
+    /// in time. It runs for as long as the node does, and sleeps while nothing is delegated.
     /// `sleep` is a timer of the node's runtime, so that no other thread has to wake the watchdog.
     pub(super) async fn watch<F: Future>(&self, sleep: impl Fn(Duration) -> F, flush: impl Fn()) {
         loop {

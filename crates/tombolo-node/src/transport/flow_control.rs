@@ -6,10 +6,10 @@
 //! processed all those pieces.
 //!
 //! So B reports how many bytes of pieces it has processed, and A limits the unprocessed bytes with
-//! a [`PieceWindow`]. As in TCP Vegas, the window follows the delay. The fastest recent piece is
-//! the *baseline*. A full window grows while pieces are processed about as fast as the baseline,
-//! and shrinks when they take longer. The window thus stays small in a LAN, and reaches the
-//! bandwidth-delay product between distant sites.
+//! a [`PieceWindow`]. As in TCP Vegas, the window follows the delay. The *baseline* is the time
+//! that the fastest recent piece took from its sending until B's report. A full window grows while
+//! pieces take about as long as the baseline, and shrinks when they take longer. The window thus
+//! stays small in a LAN, and reaches the bandwidth-delay product between distant sites.
 //!
 //! A *thin path* has too little bandwidth even for the initial window. At 400 KB/s, 128 KiB delay
 //! every other message by 0.3 s in each direction. The election of a leader takes about six round
@@ -26,16 +26,19 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::SyncWindow;
 
-/// Initial size of the window, in bytes. It is also the smallest size, except on a thin path.
+/// The bytes of sync data that may be in flight on a new link. The window shrinks below this only
+/// if the network path is too slow for it.
 const INITIAL_WINDOW: u64 = 128 * 1024;
 
-/// Smallest size of the window on a thin path, in bytes.
+/// The smallest size of the window in bytes, for a very slow network path.
 const MIN_WINDOW: u64 = 16 * 1024;
 
-/// Queueing delay that pieces may cause on a thin path. Half a round trip applies if that is more.
+/// The time by which sync data may delay other messages on a slow network path. If half a round
+/// trip is longer, that is used instead.
 const THIN_PATH_DELAY: Duration = Duration::from_millis(50);
 
-/// Number of pieces that fill a small window. With fewer, the path would often be idle.
+/// A small window is divided into this many sync chunks. With fewer and larger chunks, the network
+/// path would often be idle.
 const PIECES_PER_WINDOW: u64 = 4;
 
 /// Bytes by which small sync responses together may exceed the window, so that they need not wait
@@ -45,49 +48,56 @@ const SMALL_RESPONSE_RESERVE: u64 = INITIAL_WINDOW;
 /// Largest size of the window, in bytes.
 const MAX_WINDOW: u64 = 8 * 1024 * 1024;
 
-/// A piece that takes this much longer than the baseline has waited in a queue. A quarter of the
-/// round trip applies if that is more, because the delay of a long path varies more.
+/// A sync chunk counts as having waited in a queue if it takes this much longer than the fastest
+/// recent chunk. If a quarter of the round trip is longer, that is used instead, because the delay
+/// of a long path varies more.
 const MIN_ALLOWED_DELAY: Duration = Duration::from_millis(2);
 
-/// Age after which the baseline is measured again, because the path may have become slower. That
-/// happens only while the window is at most [`INITIAL_WINDOW`]. With a larger window, the new
-/// baseline would include the window's own queue, and so allow a longer queue.
+/// The age after which the *baseline*, the delay of the fastest recent chunk, is measured anew,
+/// because the path may have become slower. That happens only while the window is at most
+/// [`INITIAL_WINDOW`]. A larger window causes a queue itself, whose delay would become part of the
+/// baseline, and so allow an ever longer queue.
 const BASELINE_EXPIRY: Duration = Duration::from_secs(10);
 
-/// In one growth step, the window grows by half the size of a piece that was not delayed. A long
-/// path must grow faster. So if the piece was about as fast as the fastest ever, the window takes
-/// one step for each `ROUND_TRIP_PER_STEP` of the round trip, up to [`MAX_GROWTH_STEPS`].
+/// Makes the window grow faster on a path with a long round trip.
+///
+/// Normally a chunk that was not delayed grows the window by one *step*, which is half the chunk's
+/// size. If the chunk was about as fast as the fastest ever, the window takes one step for each
+/// `ROUND_TRIP_PER_STEP` of the round trip, up to [`MAX_GROWTH_STEPS`].
 const ROUND_TRIP_PER_STEP: Duration = Duration::from_millis(10);
 const MAX_GROWTH_STEPS: u32 = 6;
 
-/// Returns the bytes that a piece of this `length` occupies in the window. The sender and the
-/// receiver must count alike.
+/// Returns the *weight* of a sync message of `length` bytes: the bytes that it occupies in the flow
+/// control window. The sender and the receiver must count alike.
 ///
-/// A piece with one large value counts for less than its length. It is sent in fragments, so it
+/// A chunk with one large value counts for less than its length. It is sent in fragments, so it
 /// does not delay other tables, and it must not keep their syncs out of the window.
 pub(crate) fn weight_of_piece(length: usize) -> u64 {
     (length as u64).min(INITIAL_WINDOW / 2)
 }
 
-/// The congestion window for the sync pieces on one link. The syncs of all tables share it.
+/// The congestion window for sync responses on one link. It limits the bytes of *pieces* (`Chunk`
+/// and `End` messages) that the peer has not processed yet. The syncs of all tables share it.
 pub(crate) struct PieceWindow {
     state: Mutex<WindowState>,
 }
 
 struct WindowState {
-    /// `sent` and `processed` are the total weights of the pieces that this node has sent, and that
-    /// the peer has processed, since the link came up.
+    /// `sent` is the total of [`weight_of_piece`] for the pieces that this node has sent since the
+    /// link came up. `processed` is the same for the pieces that the peer has processed.
     sent: u64,
     processed: u64,
     window: u64,
-    /// The part of the bytes between `processed` and `sent` that does not count against the window.
+    /// The bytes in flight that do not count against the window. See
+    /// [`PieceWindow::set_backlogged_syncs`].
     exempt: u64,
     /// The value of `sent` when the window was last full.
     full_at: u64,
     shrunk: Instant,
     /// The time that the fastest piece ever took from its sending until the peer's report.
     round_trip: Duration,
-    /// The time that the fastest piece of the current period took, and the start of that period.
+    /// The shortest time that a piece has taken from its sending until the peer's report, and the
+    /// moment since which that minimum is taken. See [`BASELINE_EXPIRY`].
     baseline: (Duration, Instant),
     /// The pieces that the peer has not processed yet, oldest first.
     pieces: VecDeque<SentPiece>,
@@ -130,14 +140,15 @@ impl PieceWindow {
         has_reserve.then_some(SyncWindow { is_full: state.is_full(), chunk_bytes })
     }
 
-    /// Sets the number of syncs with a long backlog in the send queue, usually one large value
-    /// each. One piece of each is exempt from the window. Otherwise two values of 10 MB would fill
-    /// the window, and stop the syncs of all other tables until both had arrived.
+    /// Sets the number of syncs that have a long backlog in the send queue, usually because of one
+    /// large value each. The window is enlarged by one piece for each of these syncs. Otherwise two
+    /// values of 10 MB would fill the window, and stop the syncs of all other tables until both had
+    /// arrived.
     pub(crate) fn set_backlogged_syncs(&self, count: usize) {
         self.state.lock().exempt = count as u64 * weight_of_piece(usize::MAX);
     }
 
-    /// Records that a piece with a weight of `bytes` was sent.
+    /// Records that a piece of a sync response was sent. `bytes` is its [`weight_of_piece`].
     pub(crate) fn note_sent(&self, bytes: u64) {
         let mut state = self.state.lock();
         state.sent += bytes;
@@ -182,11 +193,13 @@ impl WindowState {
         MIN_ALLOWED_DELAY.max(self.round_trip / 4)
     }
 
-    /// Records that a piece `took` this long to be processed. Returns the baseline.
+    /// Records that a piece `took` this long from its sending until the peer's report. Returns the
+    /// baseline, which is the shortest such time of late.
     fn measure(&mut self, took: Duration) -> Duration {
         self.round_trip = took.min(self.round_trip);
         if self.baseline.1.elapsed() > BASELINE_EXPIRY && self.window <= INITIAL_WINDOW {
-            // As in BBR's ProbeRTT, the queue must drain, or it would become part of the baseline.
+            // If this piece has waited in a queue, shrink the window to drain the queue, as BBR's
+            // ProbeRTT does. Otherwise the wait would become part of the new baseline.
             if took.saturating_sub(self.baseline.0) > self.allowed_delay() {
                 self.window = MIN_WINDOW;
             }
@@ -202,8 +215,8 @@ impl WindowState {
     fn adapt(&mut self, bytes: u64, newest: &SentPiece) {
         let took = newest.sent_at.elapsed();
         let baseline = self.measure(took);
-        // A piece from before the current period may have set the baseline itself. Comparing it
-        // with the baseline would never show a queue.
+        // Ignore a piece that was sent before the baseline was last reset. It may have set the
+        // baseline itself, so comparing the two would never show a queue.
         if newest.sent_at < self.baseline.1 {
             return;
         }
@@ -228,8 +241,9 @@ impl WindowState {
         }
     }
 
-    /// Sizes the window for a thin path, from the observation that `in_flight` bytes `took` this
-    /// long. The result is at most [`INITIAL_WINDOW`].
+    /// Sizes the window for a slow network path, from the observation that `in_flight` bytes `took`
+    /// this long. The window becomes what the path carries in the `baseline` plus the allowed
+    /// delay, but at most [`INITIAL_WINDOW`].
     fn follow_rate(&mut self, in_flight: u64, took: Duration, baseline: Duration) {
         let target = baseline + THIN_PATH_DELAY.max(self.round_trip / 2);
         let fitting = in_flight as f64 * target.div_duration_f64(took);

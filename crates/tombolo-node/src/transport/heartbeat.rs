@@ -67,12 +67,14 @@ impl HeartbeatThread {
                 let stalled = time_since(&last_tick);
                 beat(&mesh, &timeouts, stalled);
                 // After so long, the node no longer says that it is busy, and its peers treat it as
-                // frozen. Leave `awake_until` behind, so that the node counts as stalled too.
+                // frozen. Stop advancing `awake_until`, so that the node also stops acting as a
+                // leader.
                 if stalled >= MAX_BUSY_TIME {
                     continue;
                 }
-                // Read the links before the clock. A stall breaks links, so in the other order a
-                // stall between the two reads could go unnoticed while its peers vanish.
+                // Read the links before the clock. In the other order, the process could be
+                // suspended between the two reads, and lose its links. `peers` would then lack the
+                // very peers that it must wait for.
                 let mut linked = std::mem::take(&mut *mesh.newly_linked.lock());
                 linked.extend(mesh.links().iter().map(|link| link.peer().name.clone()));
                 let now = monotonic();
@@ -100,7 +102,8 @@ fn time_since(last_tick: &AtomicU64) -> Duration {
     Duration::from_millis(monotonic().since(Millis(last_tick.load(Relaxed))))
 }
 
-/// Ends a stall once each of `peers` has replied to a ping, or after the node timeout.
+/// Runs after the process was suspended for long. Lets the node act as a leader again once each of
+/// `peers` has replied to a ping, or after the node timeout.
 ///
 /// A pong on an old link shows that the peer has not declared this node down. A pong on a new link
 /// arrives after the peer's table configurations. The tables then know of the peer, and wait for

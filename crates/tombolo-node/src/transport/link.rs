@@ -12,6 +12,9 @@
 //! The `send…` methods only queue a frame. Unless a method says that it flushes, the caller must
 //! arrange a flush through the [`Mesh`](super::Mesh).
 //!
+//! A *piece* is a `Chunk` or the `End` of a sync response; see `flow_control.rs`. A *flow* is a
+//! part of a send queue that keeps its order, such as the ops of one table; see `send_queue.rs`.
+//!
 //! # Pings
 //!
 //! A ping carries its send time, and the pong echoes that time. A pong on the control connection
@@ -22,8 +25,8 @@
 //! # Closing
 //!
 //! Any thread may call [`Link::close`], which only signals the link's tasks. Those tasks then
-//! remove the link from the mesh, and shut its sockets. A link is never reopened; the nodes dial a
-//! new one.
+//! remove the link from the node's list of links, and shut its sockets. A link is never reopened;
+//! the nodes dial a new one.
 
 use super::activity::{DataProbes, GracePeriod, LinkActivity, SlowestReply};
 use super::flow_control::{PieceWindow, weight_of_piece};
@@ -105,13 +108,15 @@ pub(crate) struct Link {
     activity: LinkActivity,
     data_probes: DataProbes,
     /// A conservative copy of the failure detector's decision. If this is false, the peer is
-    /// certainly not `Unresponsive`, so a ping can be answered without taking the node's lock.
+    /// certainly not `Unresponsive`. A ping of the peer can then be answered without locking the
+    /// node machine to tell it that the peer responds.
     may_be_unresponsive: Mutex<bool>,
     /// The reason why the failure detector has closed the link, if it has.
     failure: OnceLock<LinkFailure>,
     /// The slowest recent pong on the data connection, for the status.
     slowest_reply: SlowestReply,
-    /// Limits the sync pieces that were sent to the peer, but are not processed yet.
+    /// Flow control for syncs: limits the bytes of sync responses that were sent to the peer, but
+    /// that the peer has not processed yet.
     piece_window: PieceWindow,
     /// Pending requests of either node to read the other node's copy of a table.
     dumps: LinkDumps,
@@ -256,9 +261,9 @@ impl Link {
             | Message::Sync { body: SyncBody::Offer, .. } => self.control.push_message(encode),
             Message::ClockReply { .. } if self.is_data_idle() => self.data.push_message(encode),
             Message::ClockReply { .. } => self.control.push_message(encode),
-            // Each clock request takes pings along, which measure the freshness of the data and the
-            // round trip. On an idle data connection one ping measures both. Otherwise the round
-            // trip needs its own ping on the control connection.
+            // Send pings with each clock request. A ping on the data connection shows up to when
+            // the peer's ops have arrived. If that connection is idle, the same ping measures the
+            // round trip. Otherwise the round trip needs its own ping on the control connection.
             Message::ClockRequest { .. } if self.is_data_idle() => {
                 self.counters.timed_ping.store(self.ping_data(), Relaxed);
                 self.data.push_message(encode)
@@ -290,15 +295,17 @@ impl Link {
         }
     }
 
-    /// Queues a possibly large message about strict tables on the data connection. Its `flow` takes
-    /// turns with the other flows, so the message does not delay them.
+    /// Queues a possibly large message about strict tables on the data connection. The message
+    /// waits in the sub-queue `flow`, which takes turns with the other sub-queues, so it does not
+    /// delay other traffic.
     #[cfg(feature = "strict")]
     pub(crate) fn send_strict_in_flow(&self, flow: FlowId, parts: &[&[u8]]) {
         self.data.push_in_flow(flow, |out| tombolo_wire::encode_strict(out, parts));
     }
 
-    /// Queues a request or reply in the same flow as the ops of `table`. So it arrives after the
-    /// earlier ops, and an overflow drops it with them. Returns the length of its frame.
+    /// Queues a request to the leader, or its reply, in the same sub-queue as the ops of `table`.
+    /// So the message arrives after the earlier ops, and if the queue overflows, it is dropped with
+    /// them. Returns the length of its frame.
     fn push_behind_ops(&self, table: TableId, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
         let mut bytes = Vec::with_capacity(MESSAGE_CAPACITY);
         let length = tombolo_wire::packet(&mut bytes, encode);
@@ -308,7 +315,8 @@ impl Link {
         length
     }
 
-    /// Queues a piece of a sync, and counts it against the window. Returns its length in bytes.
+    /// Queues a `Chunk` or the `End` of a sync response, and counts it for flow control. Returns
+    /// its length in bytes.
     pub(crate) fn send_piece(&self, piece: &Message) -> usize {
         let bytes = self.send(piece);
         self.piece_window.note_sent(weight_of_piece(bytes));
@@ -325,8 +333,9 @@ impl Link {
         }
     }
 
-    /// Queues this node's memory usage and limit, in bytes. The frame takes the control connection
-    /// if that has bytes waiting, and else the data connection, so it needs no flush of its own.
+    /// Queues a message with this node's memory usage and limit, in bytes. The message takes the
+    /// control connection if bytes are waiting there, and otherwise the data connection. So it
+    /// leaves with the next flush, and needs no flush of its own.
     pub(crate) fn send_memory_usage(&self, used: u64, limit: Option<u64>) {
         let connection = if self.control.waiting() > 0 { &self.control } else { &self.data };
         connection.push_message(|out| tombolo_wire::encode_memory(out, used, limit));
@@ -342,7 +351,8 @@ impl Link {
     }
 
     /// Returns true if the data queue should be flushed at once: it exceeds [`FLUSH_THRESHOLD`], or
-    /// has at least `half` entries (see [`WaiterPeak`](super::WaiterPeak)).
+    /// has at least `half` queued writes. `half` is half the number of writers that recently waited
+    /// together; see [`WaiterPeak`](super::WaiterPeak).
     pub(crate) fn is_due(&self, half: Option<usize>) -> bool {
         self.data.waiting() > FLUSH_THRESHOLD
             || half.is_some_and(|half| self.data.waiting_entries() >= half)
@@ -414,8 +424,8 @@ impl Link {
         self.counters.applying.load(Relaxed)
     }
 
-    /// Tells the peer that this node has processed a sync piece of `length` bytes, so that the peer
-    /// may send more. Flushes.
+    /// Tells the peer that this node has processed a message of `length` bytes from a sync
+    /// response, so that the peer may send more. Flushes.
     pub(crate) fn note_piece_processed(&self, length: usize) {
         debug_assert!(length > 0, "a piece is a frame, which has a length prefix");
         let bytes = weight_of_piece(length);
@@ -424,10 +434,10 @@ impl Link {
         self.flush_control();
     }
 
-    /// Handles a `SyncProcessed` frame: the peer has processed `bytes` of sync pieces in total. The
-    /// frame also proves that the peer reads the data connection.
+    /// Handles a `SyncProcessed` frame: the peer has processed `bytes` of sync responses in total.
+    /// The frame also proves that the peer reads the data connection.
     ///
-    /// Returns true if the window was full, and is now open again.
+    /// Returns true if flow control had stopped the sync responses, and now lets them continue.
     pub(crate) fn on_sync_processed(&self, bytes: u64) -> bool {
         self.data_probes.note_receipt(monotonic());
         self.piece_window.note_processed(bytes)
@@ -508,8 +518,9 @@ impl Link {
         self.control.push_message(|out| tombolo_wire::encode_ping(out, sent));
     }
 
-    /// Queues a pong on the control connection. If data has arrived since the previous pong, a
-    /// receipt precedes the pong (see [`DataProbes`]).
+    /// Queues a pong on the control connection. If bytes have arrived on the data connection since
+    /// the previous pong, a `SyncProcessed` frame goes first. It tells the peer that its data
+    /// connection works (see [`DataProbes`]).
     pub(crate) fn pong(&self, sent: u64) {
         if self.counters.owes_receipt.swap(false, Relaxed) {
             let processed = self.counters.pieces_in.load(Relaxed);
@@ -547,8 +558,10 @@ impl Link {
         }
     }
 
-    /// Sends a [data probe](DataProbes) if one `is_urgent`, or if a pong on the data connection is
-    /// late. Probes are at least one interval apart, and none is sent while either node is busy.
+    /// Checks that the data connection still works, by a ping on it and one on the control
+    /// connection (see [`DataProbes`]). Does that only if `is_urgent`, or if a pong on the data
+    /// connection is late. Such probes are at least one interval apart, and none is sent while
+    /// either node is busy.
     ///
     /// Returns true if a probe was queued. The caller must then flush the data connection.
     pub(crate) fn probe_data(&self, is_urgent: bool, timeouts: &LivenessTimeouts) -> bool {
@@ -566,7 +579,8 @@ impl Link {
         is_due
     }
 
-    /// Returns the milliseconds for which data probes have failed.
+    /// Returns the milliseconds for which the checks of [`Link::probe_data`] have found the data
+    /// connection not working.
     pub(crate) fn data_stalled_for(&self) -> u64 {
         self.data_probes.stalled_for(self.activity.last_received())
     }
@@ -591,8 +605,9 @@ impl Link {
         *self.may_be_unresponsive.lock()
     }
 
-    /// Sets that flag, and returns its old value. Set it to true before the failure detector gets a
-    /// sample of this link, and to the detector's decision afterwards.
+    /// Sets the result of [`Link::may_be_unresponsive`], and returns its old value. Set it to true
+    /// before the failure detector gets a sample of this link, and to the detector's decision
+    /// afterwards.
     pub(crate) fn set_may_be_unresponsive(&self, value: bool) -> bool {
         std::mem::replace(&mut *self.may_be_unresponsive.lock(), value)
     }
@@ -608,9 +623,9 @@ impl Link {
         self.grace.extend(span);
     }
 
-    /// Switches the TCP timeout of the sockets off during a grace period, and back to `timeout`
-    /// afterwards. Otherwise the operating system would close a connection whose receiver is alive,
-    /// but too busy to read.
+    /// Switches the TCP timeout of the sockets off while one of the two nodes is busy, and back to
+    /// `timeout` afterwards. Otherwise the operating system would close a connection whose receiver
+    /// is alive, but too busy to read.
     pub(crate) fn adjust_tcp_timeout(&self, timeout: Duration) {
         let is_in_grace = self.grace.is_active();
         if self.is_tcp_timeout_lifted.swap(is_in_grace, Relaxed) != is_in_grace {
@@ -638,7 +653,8 @@ impl Link {
         self.counters.ops_in.load(Relaxed)
     }
 
-    /// Returns the total [weight](weight_of_piece) of the sync pieces that this node has processed.
+    /// Returns the bytes of sync responses that this node has processed on this link, as
+    /// [`weight_of_piece`] counts them.
     #[inline]
     pub(crate) fn pieces_in(&self) -> u64 {
         self.counters.pieces_in.load(Relaxed)
@@ -672,7 +688,8 @@ impl Link {
         self.close();
     }
 
-    /// Returns true once [`Link::close`] was called. The link may still be listed in the mesh.
+    /// Returns true once [`Link::close`] was called. The link may still be in the node's list of
+    /// links.
     #[inline]
     pub(crate) fn is_closing(&self) -> bool {
         self.closed.is_cancelled()
@@ -703,8 +720,9 @@ impl Link {
     /// Returns the reason why the link ended, for the log and the status. In order of preference,
     /// that is a diagnosed MTU problem, the failure detector's reason, or the caller's `why`.
     pub(crate) fn explain(&self, why: &str, node_timeout: Duration) -> String {
-        // A TCP timeout alone does not prove an MTU problem. In a network partition, it may also
-        // fire before the node timeout does.
+        // Blame the MTU only if the data connection has timed out while the control connection
+        // still worked. A TCP timeout alone proves nothing, because a network partition can cause
+        // it too, even before the node timeout.
         let is_alive = Duration::from_millis(self.millis_since_received()) < node_timeout;
         if !self.data.has_timed_out() || !is_alive || !self.counters.is_only_data_stuck() {
             return self.failure.get().map_or_else(|| why.to_owned(), LinkFailure::to_string);
@@ -756,7 +774,8 @@ struct LinkCounters {
     /// The peer's use of memory and its limit, as it has last reported them.
     memory: Mutex<Option<(u64, Option<u64>)>>,
     bytes_in: AtomicU64,
-    /// The total [weight](weight_of_piece) of the sync pieces that this node has processed.
+    /// The bytes of sync responses that this node has processed, as [`weight_of_piece`] counts
+    /// them.
     pieces_in: AtomicU64,
     ops_in: AtomicU64,
 }

@@ -69,16 +69,18 @@ use tombolo_io::timer;
 use tombolo_wire::OpsEncoder;
 use writer::FlushResult;
 
-/// While a writer has a [`FlushClaim`], [`WaiterPeak`] causes no early flush for fewer queued
-/// writes than this.
+/// The fewest queued writes that cause an early flush (see [`WaiterPeak`]) if a flush is promised
+/// anyway, for example by a [`FlushClaim`].
 const MIN_CLAIMED_FLUSH: usize = 64;
 
-/// Smallest number of waiting writers that [`WaiterPeak`] splits into halves. With fewer writers,
-/// the system call of an early flush costs more than it gains.
+/// The number of writers that must wait together before the node flushes early, when half of them
+/// have written (see [`WaiterPeak`]). With fewer writers, the extra system call costs more than it
+/// gains.
 const MIN_SPLIT_WAITERS: usize = 16;
 
-/// The flusher task lingers only after a flush of at least this many queued writes. So the writes
-/// of an application that writes now and then are not delayed.
+/// The flusher task *lingers*, that is, collects ops for [`LINGER_INTERVAL`] before its next flush,
+/// only after a flush of at least this many writes. So the writes of an application that writes now
+/// and then are not delayed.
 const MIN_LINGERING_FLUSH: usize = 4;
 
 /// The links of this node that are up, and the state that schedules their flushes.
@@ -95,18 +97,20 @@ pub(crate) struct Mesh {
     /// Counts the writers that wait for peers, to decide when an early flush pays off.
     batching: WaiterPeak,
     delegation: Delegation,
-    /// Wakes the task that sends sync responses, because a link may accept more pieces, or a table
-    /// may have resumed its ops after an overflow.
+    /// Wakes the task that sends sync responses. Either a link has room for more chunks, or a send
+    /// queue accepts ops again after an overflow, and that task must tell the peer of the gap.
     sync_capacity: Notify,
     /// Wakes the writers that wait in [`Mesh::pace`], because a queue is no longer congested.
     drained: Notify,
     /// Active while this node or any linked peer is busy. It extends the timeouts of writers.
     grace: GracePeriod,
-    /// The monotonic time in milliseconds after which the process counts as stalled. The
-    /// [`heartbeat`] thread keeps advancing it. It is 0 until that thread starts.
+    /// A deadline in monotonic milliseconds, which the [`heartbeat`] thread keeps advancing. If it
+    /// passes, the process was suspended; see [`Mesh::has_stalled`]. It is 0 until that thread
+    /// starts.
     awake_until: AtomicU64,
-    /// Names of the peers that were linked since the heartbeat thread last took this set. After a
-    /// stall, the thread waits for these peers too, even if their links have ended again.
+    /// The names of the peers that were linked since the heartbeat thread last took this set. After
+    /// the process was suspended, that thread waits for a reply from these peers too, even if their
+    /// links have ended again.
     newly_linked: parking_lot::Mutex<BTreeSet<String>>,
     pauses: Pauses,
     /// True once the node has stopped. Stopping closes all links, so a link that closes afterwards
@@ -130,7 +134,7 @@ impl Mesh {
         &self.batching
     }
 
-    /// Wakes the task that sends sync responses, because a link may accept more pieces.
+    /// Wakes the task that sends sync responses, because a link may have room for more chunks.
     pub(crate) fn note_sync_capacity(&self) {
         self.sync_capacity.notify_one();
     }
@@ -230,15 +234,16 @@ impl Mesh {
         self.schedule_flush_unless(false);
     }
 
-    /// Like [`Mesh::schedule_flush`], for the ops of a write. The flusher task is not woken if it
-    /// lingers, or if a writer has a [`FlushClaim`] and so will send these ops too.
+    /// Like [`Mesh::schedule_flush`], for the ops of a write. Does not wake the flusher task if a
+    /// flush will come soon anyway: from that task's timer, or from a writer that has a
+    /// [`FlushClaim`].
     pub(crate) fn schedule_flush_of_ops(&self) {
         let is_claimed = self.delegation.rely_on_claim();
         self.schedule_flush_unless(is_claimed || self.is_lingering.load(Ordering::Acquire));
     }
 
-    /// Schedules a flush if the flusher task lingers, because the caller begins to wait for its
-    /// ops.
+    /// Call this when a writer begins to wait for acknowledgements. If the flusher task is holding
+    /// ops back to collect a larger batch, this makes it flush without that delay.
     #[inline]
     pub(crate) fn end_lingering(&self) {
         if self.is_lingering.load(Ordering::Acquire) {
@@ -249,15 +254,17 @@ impl Mesh {
     /// Makes the caller responsible for the next flush, which saves waking the node's thread (see
     /// [`delegation`]). Call this before a write that will wait for acknowledgements.
     ///
-    /// Returns `None` if another writer has the claim, or if the node does not delegate flushes.
+    /// Returns `None` if another writer is responsible already, or if the node has no thread of its
+    /// own or no peers.
     #[inline]
     pub(crate) fn claim_flush(&self) -> Option<FlushClaim<'_>> {
         let has_peers = || !self.links.load().is_empty();
         self.delegation.claim_flush(has_peers).then(|| FlushClaim(self))
     }
 
-    /// `is_promised` is true if a flush will come anyway, from a claim or from the lingering
-    /// flusher.
+    /// Schedules a flush, unless `is_promised` says that one will come anyway, from a
+    /// [`FlushClaim`] or from the flusher task's timer. In either case, flushes at once if a link
+    /// has enough queued.
     fn schedule_flush_unless(&self, is_promised: bool) {
         let links = self.links.load();
         // A node without peers would otherwise wake the flusher task after each write.
@@ -390,15 +397,17 @@ impl Mesh {
             // scheduler would run the flush right after the first write, and each batch would have
             // one op.
             tokio::task::yield_now().await;
-            // Both flags change before the flush, so an op that has relied on either is sent now.
+            // Update both flags before the flush. A writer that saw their old values, and so did
+            // not wake this task, has already queued its op, and this flush sends the op.
             self.is_lingering.store(self.should_linger(), Ordering::Release);
             self.scheduled.store(false, Ordering::Release);
             self.flush();
         }
     }
 
-    /// Returns true if several writes are queued, and no writer has waited for a peer lately. A
-    /// node on the application's runtime never lingers, because its flusher runs only between the
+    /// Returns true if the flusher task should collect ops for [`LINGER_INTERVAL`] before its next
+    /// flush. That pays if several writes are queued, and no writer has waited for a peer lately. A
+    /// node on the application's runtime never does so, because its flusher runs only between the
     /// writers.
     fn should_linger(&self) -> bool {
         let has_many = |link: &Arc<Link>| link.data().waiting_entries() >= MIN_LINGERING_FLUSH;
@@ -437,8 +446,8 @@ pub(crate) fn tune(stream: &Stream, dead_after: Duration) {
     // would end the connection.
     let every = (dead_after / 5).max(Duration::from_secs(1));
     let after = dead_after.saturating_sub(2 * every).max(every);
-    // Nine probes is the default of Linux. The number matters only while the TCP timeout is lifted
-    // (see `Link::adjust_tcp_timeout`).
+    // Nine probes is the default of Linux. The number matters only while the TCP timeout is
+    // switched off (see `Link::adjust_tcp_timeout`).
     let _ = stream.tune(Keepalive { after, every, probes: 9 });
     let _ = stream.set_timeout(Some(dead_after));
 }

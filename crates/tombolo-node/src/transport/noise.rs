@@ -53,7 +53,7 @@ pub(crate) struct Cipher {
 #[derive(Debug)]
 pub(crate) struct NoiseSealer {
     keys: Arc<StatelessTransportState>,
-    /// Number of the next record.
+    /// The number of the next encrypted record, which is its nonce.
     next: u64,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct NoiseSealer {
 #[derive(Debug)]
 pub(crate) struct NoiseOpener {
     keys: Arc<StatelessTransportState>,
-    /// Number of the next record.
+    /// The number of the next encrypted record, which is its nonce.
     next: u64,
 }
 

@@ -25,12 +25,15 @@ const INPUT_DRAIN_MILLIS: u64 = 250;
 
 /// The pauses of this process. All times are those of the monotonic clock.
 pub(crate) struct Pauses {
-    /// The deadline after which the node is behind. Each sign of life advances it. It is 0 from the
-    /// first sign after a pause until the node has caught up.
+    /// The deadline for the next sign that the process is running. Once it has passed, the node is
+    /// *behind*: it was paused, and may have missed writes. Each sign advances the deadline. It is
+    /// 0 from the first sign after a pause until the node has caught up.
     current_until: AtomicU64,
-    /// A request that was read before this time may have waited through an earlier pause.
+    /// A client's request that the server read before this time may have waited in its socket
+    /// through an earlier pause.
     old_before: AtomicU64,
-    /// The longest pause in milliseconds that does not make the node fall behind.
+    /// The longest pause in milliseconds after which the node need not catch up, because its peers'
+    /// writers have still waited for it.
     longest_unnoticed: AtomicU64,
     state: Mutex<PauseState>,
     woken: Notify,
@@ -39,11 +42,12 @@ pub(crate) struct Pauses {
 
 #[derive(Default)]
 struct PauseState {
-    /// Time by which the next sign of life is due. `None` before the first one.
+    /// The time by which [`Pauses::note_alive`] must be called again. `None` before the first call.
     due: Option<Millis>,
     /// End of the latest pause, until the node has caught up.
     woken: Option<Millis>,
-    /// The peers whose links have ended since the last sign of life before the pause.
+    /// The peers whose links have ended since the last call of [`Pauses::note_alive`] before the
+    /// pause.
     lost: BTreeSet<Incarnation>,
     has_ended: bool,
 }
@@ -68,20 +72,22 @@ impl Pauses {
         now.0 > self.current_until.load(Acquire)
     }
 
-    /// Returns true if a request that was read at `found` may have waited through a pause. Its
-    /// client may have timed out meanwhile.
+    /// Returns true if a client's request, which the server read at the time `found`, may have
+    /// waited through a pause of this process. The client may have timed out meanwhile.
     #[inline]
     pub(crate) fn may_have_delayed(&self, found: Millis, now: Millis) -> bool {
         self.is_behind(now) || found.0 < self.old_before.load(Acquire)
     }
 
-    /// Returns the longest pause in milliseconds that does not make the node fall behind.
+    /// Returns the longest pause in milliseconds after which the node need not catch up before it
+    /// serves clients.
     #[inline]
     pub(crate) fn longest_unnoticed(&self) -> u64 {
         self.longest_unnoticed.load(Acquire)
     }
 
-    /// Records a sign of life. The next sign is due within `longest`.
+    /// Records that the process is running. If the next call comes more than `longest` later, the
+    /// process counts as having been paused.
     pub(super) fn note_alive(&self, now: Millis, longest: Duration) {
         let mut state = self.state.lock();
         if state.has_ended {
@@ -126,8 +132,8 @@ impl Pauses {
         }
     }
 
-    /// Records that the node has caught up with the pause that ended at `woken`. If there was a
-    /// further pause meanwhile, the node stays behind.
+    /// Records that the node has fetched the writes that it missed in the pause that ended at
+    /// `woken`. If there was a further pause meanwhile, [`Pauses::is_behind`] stays true.
     pub(crate) fn note_caught_up(&self, woken: Millis, now: Millis) {
         let mut state = self.state.lock();
         // An overdue sign of life means a further pause, which `note_alive` has yet to record.
@@ -149,8 +155,8 @@ impl Pauses {
         self.caught_up.notified()
     }
 
-    /// Wakes all waiters, and makes the node never count as behind again. A stopped node gives no
-    /// signs of life, so it could never catch up.
+    /// Call this when the node stops. Wakes all waiters, and makes [`Pauses::is_behind`] false for
+    /// good. Otherwise a stopped node would look paused, and could never catch up.
     pub(super) fn end(&self) {
         *self.state.lock() = PauseState { has_ended: true, ..PauseState::default() };
         self.current_until.store(u64::MAX, Release);

@@ -13,6 +13,9 @@
 //! Messages are the small frames that steer replication, such as table configurations,
 //! acknowledgements, pings and the start of a sync. A *piece* is a `Chunk` or the `End` of a sync.
 //!
+//! A *pong* is the reply to a ping. In an *overflow*, the queue is full, and drops the waiting ops
+//! of one table. The peer is later told of that *gap*, and fills it by a sync.
+//!
 //! # Invariants
 //!
 //! The protocol relies on these orders, and on no others:
@@ -46,14 +49,15 @@ pub(super) const OPS_LIMIT: usize = 8 * 1024 * 1024;
 /// peer stays far below this limit.
 pub(super) const UNDROPPABLE_LIMIT: usize = 128 * 1024 * 1024;
 
-/// Bytes that a flow may always send in one turn. A packet up to this size is never fragmented.
+/// The bytes that a flow may always send when its turn comes, before the next flow is served. A
+/// packet up to this size is never cut into fragments.
 pub(crate) const MIN_TURN: usize = 16 * 1024;
 
 /// Largest fragment in bytes. It fits into the receiver's usual input buffer.
 const MAX_FRAGMENT: usize = 32 * 1024;
 
-/// Number of pongs that may wait behind ops. A further pong replaces the newest waiting pong,
-/// because the later pong proves more.
+/// The number of pongs that may wait behind ops. A further pong replaces the newest waiting pong.
+/// That loses nothing, because a later pong also proves that the earlier ops have arrived.
 const MAX_WAITING_PONGS: usize = 16;
 
 /// Number of empty buffers that are kept for reuse by new flows.
@@ -67,13 +71,16 @@ const MAX_KEPT_CAPACITY: usize = 1024 * 1024;
 /// Capacity in bytes that a buffer may keep however little of it is used.
 const SMALL_CAPACITY: usize = 16 * 1024;
 
-/// A larger buffer is freed after it was filled to less than an eighth this many times in a row.
+/// A buffer above [`SMALL_CAPACITY`] is freed after it was filled to less than an eighth this many
+/// times in a row.
 const MAX_UNDERUSED: u8 = 64;
 
-/// Size from which bytes are shared instead of copied. Sharing costs a separate system call.
+/// The size from which bytes are passed on by reference instead of copied. Such bytes need a system
+/// call of their own, so copying is cheaper for fewer bytes.
 const MIN_SHARED_BYTES: usize = 64 * 1024;
 
-/// A sequence of packets that keep their order, and share a connection fairly with other flows.
+/// Identifies a *flow*: a first-in first-out part of the send queue, such as the ops of one table.
+/// The flows take turns on the connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum FlowId {
     /// The ops, requests and replies of a table. Only these flows are dropped in an overflow.
@@ -86,7 +93,8 @@ pub(crate) enum FlowId {
     /// The requests to the leader of a strict table.
     #[cfg(feature = "strict")]
     StrictRequests(TableId),
-    /// The replies of the Raft leader, which need no order. Large ones must not delay small ones.
+    /// The replies of the Raft leader, which may arrive in any order. Large replies have a flow of
+    /// their own, so that they do not delay small ones.
     #[cfg(feature = "strict")]
     StrictReplies { are_large: bool },
     /// The parts of a table that an operator reads from another node.
@@ -113,15 +121,17 @@ struct Flow {
     /// The complete packets behind `rest`.
     packets: PacketBuffer,
     /// The offset after the last queued byte. Each queued byte advances it by one. A pong or a sync
-    /// piece remembers this offset, and waits until the flow has sent everything before it.
+    /// chunk that must follow this flow's ops remembers the offset, and waits until the flow has
+    /// sent everything before it.
     ///
-    /// Invariant: a new flow starts at or after the `end` of every earlier flow. So an offset that
-    /// was passed stays passed, although an empty flow is removed and later created again.
+    /// Invariant: a new flow starts at or after the `end` of every earlier flow. So a remembered
+    /// offset that has been sent never looks unsent again, although an empty flow is removed and
+    /// later created again.
     end: u64,
     /// Only for the flow of a sync: the offset up to which the ops of its table must be sent first.
     after_ops: u64,
-    /// True from an overflow until the flow is removed, after its last turn. Meanwhile new packets
-    /// of the flow are dropped.
+    /// True if the queue was full, and has dropped this flow's packets. New packets of the flow are
+    /// dropped too, until the flow has had its last turn and is removed.
     has_overflowed: bool,
 }
 
@@ -196,17 +206,19 @@ pub(super) struct SendQueue {
     largest_packet: usize,
     /// Number of packets that were ever fragmented. It provides the ids for fragments.
     fragmented: u64,
-    /// The tables that accept ops again after an overflow, until [`SendQueue::take_resumed`].
+    /// The tables whose ops were dropped because the queue was full, and whose ops are now queued
+    /// again. [`SendQueue::take_resumed`] empties the list.
     resumed: Vec<TableId>,
-    /// Number of overflows for which [`SendQueue::note_announced`] has not been called.
+    /// The number of times that ops were dropped, and the peer has not been told yet (see
+    /// [`SendQueue::note_announced`]). No pong is sent while this is above 0.
     unannounced_gaps: usize,
     ops_stats: OpsStats,
 }
 
 /// Queueing.
 impl SendQueue {
-    /// Queues a packet that cannot be dropped, in a `flow` or else as a message. Returns the length
-    /// of its frame, or `None` if [`UNDROPPABLE_LIMIT`] is exceeded.
+    /// Queues a packet that must not be dropped. It waits in `flow`, or with `None` leaves ahead of
+    /// all flows. Returns the length of its frame, or `None` if [`UNDROPPABLE_LIMIT`] is exceeded.
     pub(super) fn push(
         &mut self,
         flow: Option<FlowId>,
@@ -236,7 +248,8 @@ impl SendQueue {
     pub(super) fn push_ops(&mut self, table: TableId, packet: &Packet<'_>, count: u64) {
         self.ops_stats.queued += count;
         let flow = self.open_flow(FlowId::Ops(table));
-        // The overflow forces the peer to sync, and that sync brings these ops too.
+        // Earlier ops of this table were dropped, so drop these too. The peer has to sync anyway,
+        // and that sync brings them.
         if flow.has_overflowed {
             return;
         }
@@ -279,8 +292,9 @@ impl SendQueue {
         })
     }
 
-    /// Returns the bytes by which the limits are raised. A large packet must fit itself, and so
-    /// must the ops that pile up while the peer receives and applies it.
+    /// Returns the bytes by which [`OPS_LIMIT`] and [`UNDROPPABLE_LIMIT`] are raised. The largest
+    /// packet must fit into the queue, and so must the ops that pile up while the peer receives and
+    /// applies that packet.
     fn allowance(&self) -> usize {
         2 * self.largest_packet
     }
@@ -304,8 +318,9 @@ impl SendQueue {
 
 /// Sending.
 impl SendQueue {
-    /// Moves all messages and about `budget` bytes of the flows to `out`. Moves nothing only if the
-    /// queue [is empty](SendQueue::is_empty) afterwards.
+    /// Moves the next bytes to send to `out`: all packets that belong to no flow, and about
+    /// `budget` bytes of the flows. If nothing is moved, the queue [is empty](SendQueue::is_empty)
+    /// afterwards.
     pub(super) fn fill(&mut self, out: &mut PacketBuffer, budget: usize) {
         out.append(&mut self.messages);
         let mut left = budget;
@@ -368,8 +383,9 @@ impl SendQueue {
     /// Returns true if the ops of `table` before the offset `position` were sent or dropped.
     fn have_ops_passed(&self, table: TableId, position: u64) -> bool {
         let ops = self.flows.get(&FlowId::Ops(table));
-        // An overflow drops the bytes behind a half-sent packet. The subtraction below would count
-        // the rest of that packet as the newest bytes, and so report it as sent.
+        // If an overflow has dropped the packets behind a half-sent packet, `end` still counts
+        // them. The subtraction below would then report the half-sent packet as sent, so check for
+        // that case first.
         let is_unfinished = |ops: &Flow| ops.has_overflowed && !ops.rest.is_empty();
         ops.is_none_or(|ops| !is_unfinished(ops) && ops.end - ops.len() as u64 >= position)
     }
@@ -393,13 +409,15 @@ impl SendQueue {
         !self.resumed.is_empty()
     }
 
-    /// Returns the tables that accept ops again after an overflow. The caller must tell the peer of
-    /// each gap, and then call [`SendQueue::note_announced`].
+    /// Returns the tables whose ops were dropped because the queue was full, and whose ops are now
+    /// queued again. The caller must tell the peer of each table's gap, and then call
+    /// [`SendQueue::note_announced`].
     pub(super) fn take_resumed(&mut self) -> Vec<TableId> {
         mem::take(&mut self.resumed)
     }
 
-    /// Records that this number of `gaps` was announced. Pongs resume once all gaps are.
+    /// Records that the peer was told of this number of `gaps`, which dropped ops have left. Pongs
+    /// are sent again once the peer knows of all gaps.
     pub(super) fn note_announced(&mut self, gaps: usize) {
         self.unannounced_gaps -= gaps;
     }
@@ -426,8 +444,9 @@ impl SendQueue {
         self.messages.is_empty() && self.flows.is_empty()
     }
 
-    /// Returns true if more than `limit` bytes wait that are not ops. Half-sent packets of ops
-    /// cannot be dropped either, but do not count, because each table has at most one.
+    /// Returns true if more than `limit` of the waiting bytes are not ops, and so cannot be
+    /// dropped. A half-sent packet of ops cannot be dropped either, but is not counted, because
+    /// each table has at most one.
     pub(super) fn exceeds_undroppable(&self, limit: usize) -> bool {
         let bytes = self.len() - self.droppable_bytes;
         let of_ops = || self.flows.iter().filter(|(id, _)| matches!(id, FlowId::Ops(_)));
@@ -481,7 +500,8 @@ impl Packet<'_> {
     }
 }
 
-/// A byte queue that mixes shared and copied packets. Its content is `parts`, followed by `tail`.
+/// A queue of bytes, which copies small packets into `tail`, and keeps large ones by reference in
+/// `parts`. Its content is `parts`, followed by `tail`.
 #[derive(Default)]
 pub(super) struct PacketBuffer {
     parts: VecDeque<Bytes>,

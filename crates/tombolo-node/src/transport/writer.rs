@@ -14,6 +14,9 @@
 //!
 //! Any thread may call [`ConnectionWriter::flush`]. If the socket is full, the flush returns, and
 //! the link's task continues it after [`ConnectionWriter::unblocked`].
+//!
+//! `send_queue.rs` explains the *flows*, which take turns in the queue, and the *overflow*, in
+//! which a full queue drops the ops of one table.
 
 use super::noise::MAX_CLEAR;
 use super::security::Sealer;
@@ -36,7 +39,8 @@ const MAX_UNSENT: u32 = 64 * 1024;
 /// Largest [`BatchSize`] in bytes.
 const MAX_BATCH: usize = 256 * 1024;
 
-/// Backlog in bytes at which no further piece of a table's sync, or part of a dump, is queued.
+/// Once this many bytes of one table wait in the queue, no further chunk of its sync is queued. The
+/// same limit applies to the parts of a dump, by which an operator reads a table from another node.
 const MAX_BULK_BACKLOG: usize = 256 * 1024;
 
 /// A connection is quiet if it writes fewer bytes than this between two calls of
@@ -59,16 +63,17 @@ pub(crate) struct ConnectionWriter {
     /// Wakes the link's task when a flush has stopped at a full socket, or the connection has
     /// failed.
     blocked: Notify,
-    /// This field and the next two can be read without a lock. They are the bytes in the queue, the
-    /// number of pushes in the queue, and the bytes in the outgoing buffer. Each changes only under
-    /// the lock of the buffer that it describes.
+    /// The bytes in `queue`. The next two fields are the number of pushes in `queue`, and the bytes
+    /// in `out`. All three can be read without a lock, but change only under the lock of the buffer
+    /// that they describe.
     queued: AtomicU64,
     queued_entries: AtomicUsize,
     in_out_buffer: AtomicU64,
     /// Total number of bytes that the socket has accepted.
     written: AtomicU64,
-    /// True if a table's overflow is waiting for [`ConnectionWriter::announce_gaps`]. It changes
-    /// only under the lock of `queue`.
+    /// True if a table's ops were dropped and are now queued again, and
+    /// [`ConnectionWriter::announce_gaps`] has yet to tell the peer. It changes only under the lock
+    /// of `queue`.
     has_resumed: AtomicBool,
     failed: AtomicBool,
     /// True once the peer has closed the connection.
@@ -112,8 +117,8 @@ impl ConnectionWriter {
         }
     }
 
-    /// Makes the flows take turns on this connection, and splits large packets into fragments. The
-    /// reader at the other end must reassemble the fragments.
+    /// Makes the tables and other senders take turns on this connection, and splits large packets
+    /// into fragments. The reader at the other end must reassemble the fragments.
     pub(crate) fn with_fair_queueing(mut self) -> ConnectionWriter {
         // Without the limit the link works too, but urgent packets wait in the socket.
         let _ = self.stream.limit_unsent(MAX_UNSENT);
@@ -122,7 +127,8 @@ impl ConnectionWriter {
         self
     }
 
-    /// Queues the frames that `encode` writes, ahead of all flows. Returns their length in bytes.
+    /// Queues the frames that `encode` writes, ahead of all waiting ops and sync chunks. Returns
+    /// their length in bytes.
     ///
     /// If [`UNDROPPABLE_LIMIT`] is exceeded because the peer does not read, this fails the
     /// connection and returns 0.
@@ -130,7 +136,8 @@ impl ConnectionWriter {
         self.push(None, encode)
     }
 
-    /// Like [`ConnectionWriter::push_message`], but the packet waits for the turns of its `flow`.
+    /// Like [`ConnectionWriter::push_message`], but the packet waits in the sub-queue `flow`, which
+    /// takes turns with the other sub-queues.
     pub(crate) fn push_in_flow(&self, flow: FlowId, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
         self.push(Some(flow), encode)
     }
@@ -156,8 +163,9 @@ impl ConnectionWriter {
         self.update_counters(&queue);
     }
 
-    /// Queues a pong behind the waiting ops of all tables. After an overflow, pongs are discarded
-    /// until the gap is announced, because a pong would imply that all earlier ops have arrived.
+    /// Queues a pong behind the waiting ops of all tables, so that it proves to the peer that these
+    /// ops have arrived. If the queue has dropped ops, pongs are discarded until the peer was told
+    /// of that.
     pub(crate) fn push_pong(&self, sent: u64) {
         let mut queue = self.queue.lock();
         queue.packets.push_pong(sent);
@@ -165,14 +173,14 @@ impl ConnectionWriter {
         self.update_counters(&queue);
     }
 
-    /// Returns true if a table accepts ops again after an overflow, and the peer has not been told
-    /// of the gap yet.
+    /// Returns true if the queue has dropped a table's ops and now accepts them again, but the peer
+    /// has not been told of the gap yet.
     pub(crate) fn has_resumed(&self) -> bool {
         self.has_resumed.load(Relaxed)
     }
 
-    /// Calls `announce` with each table that has resumed after an overflow. The callback must queue
-    /// the message from which the peer learns of the gap.
+    /// Calls `announce` with each table whose ops the queue has dropped and now accepts again. The
+    /// callback must queue the message from which the peer learns that it has missed ops.
     pub(crate) fn announce_gaps(&self, mut announce: impl FnMut(TableId)) {
         let tables = {
             let mut queue = self.queue.lock();
@@ -208,15 +216,15 @@ impl ConnectionWriter {
         self.queued_entries.load(Relaxed)
     }
 
-    /// Returns true if the total backlog is so short that any flow may queue a sync piece.
+    /// Returns true if so few bytes wait in total that any table may queue another chunk of a sync.
     pub(crate) fn has_capacity(&self) -> bool {
         (self.waiting() as usize) < MAX_BULK_BACKLOG
     }
 
-    /// Returns true if a further sync piece of `table` may be queued.
+    /// Returns true if a further chunk of the sync of `table` may be queued.
     ///
-    /// The table's ops count as backlog too. The piece would have to wait for them, and would
-    /// meanwhile occupy the window that the syncs of all tables share.
+    /// The table's waiting ops count as backlog too. The chunk would have to wait for them, and
+    /// would meanwhile occupy the flow control window that the syncs of all tables share.
     pub(crate) fn can_queue_piece(&self, table: TableId) -> bool {
         let packets = &self.queue.lock().packets;
         packets.backlog(FlowId::Ops(table)) + packets.backlog(FlowId::Sync(table))
@@ -242,7 +250,8 @@ impl ConnectionWriter {
         self.queue.lock().packets.backlogs().filter_map(of_ops).collect()
     }
 
-    /// Returns true if a part of a dump may be added.
+    /// Returns true if there is room for another part of a dump, by which an operator on the peer
+    /// reads this node's copy of a table.
     pub(crate) fn can_queue_dump(&self) -> bool {
         self.queue.lock().packets.backlog(FlowId::Dump) < MAX_BULK_BACKLOG
     }
@@ -417,9 +426,9 @@ struct WriterQueue {
     should_shrink: bool,
 }
 
-/// The number of bytes that a flush takes from the flows of the queue at once.
+/// The number of bytes that a flush takes from the send queue at once.
 ///
-/// A fast link needs large batches, which save system calls. On a thin link, an urgent packet would
+/// A fast link needs large batches, which save system calls. On a slow link, an urgent packet would
 /// wait for the rest of a large batch. So the size follows what the socket takes without blocking.
 struct BatchSize {
     bytes: usize,

@@ -1,7 +1,8 @@
 //! Turns the bytes of a connection into complete packets.
 //!
-//! A *packet* is a checksummed group of frames. [`InputBuffer`] reads from the socket, decrypts the
-//! bytes if the link is encrypted, and keeps an incomplete packet until its rest arrives.
+//! A *frame* is one encoded message, and a *packet* is a checksummed group of frames.
+//! [`InputBuffer`] reads from the socket, decrypts the bytes if the link is encrypted, and keeps an
+//! incomplete packet until its rest arrives.
 //!
 //! A large packet arrives in [`Fragment`]s, so that it does not delay other tables. Suppose that
 //! node A sends a large value of the table `cache`, and a small write to `rooms` between its
@@ -29,7 +30,8 @@ use tombolo_wire::{
 /// Number of bytes that one read takes at most. A buffer returns to this size after a large frame.
 const READ_BYTES: usize = 64 * 1024;
 
-/// Minimum number of bytes in a read that counts as progress on a large encrypted record.
+/// A read that yields no decrypted bytes yet must have at least this many bytes to count as
+/// progress. See [`InputBuffer::read`].
 const MIN_PROGRESS_BYTES: usize = 512;
 
 /// The packet size that a node accepts however low its memory limit is. It fits a record of the
@@ -70,8 +72,8 @@ impl From<DecodeError> for ConnectionError {
 }
 
 impl ConnectionError {
-    /// Returns true if the peer itself is at fault. The checksum was valid, so neither the network
-    /// nor a timeout can have caused the error.
+    /// Returns true if the peer has sent invalid data, and so should be banned. These errors occur
+    /// behind a valid checksum, so neither the network nor a timeout can have caused them.
     pub(crate) fn is_fault(&self) -> bool {
         matches!(
             self,
@@ -102,7 +104,8 @@ pub(crate) struct InputBuffer {
     decryption: Option<Decryption>,
     /// The memory limit of the node, which is also the limit of a packet.
     memory: Arc<Memory>,
-    /// Accounts for the memory of a large packet, and of the copy that is decoded from it.
+    /// Counts the buffer of a large packet, and the copy that is decoded from it, against the
+    /// node's memory limit.
     account: Account,
     bytes: Vec<u8>,
     /// Normal size of the buffer, to which it shrinks after a large packet.
@@ -120,7 +123,8 @@ struct Decryption {
 
 impl InputBuffer {
     pub(crate) fn new((stream, opener): ReadingEnd, memory: Arc<Memory>) -> InputBuffer {
-        // Leave extra space: one read may complete a buffered record and bring further ones.
+        // Leave extra space for decryption, which works in blocks of up to `MAX_CLEAR` bytes. One
+        // read may complete a block that began earlier, and bring further blocks.
         let normal_size = if opener.is_some() { READ_BYTES + 2 * MAX_CLEAR } else { READ_BYTES };
         let mut bytes = vec![0; normal_size];
         let mut end = 0;
@@ -136,9 +140,9 @@ impl InputBuffer {
 
     /// Reads once from the socket. The buffer grows only for a packet that does not fit.
     ///
-    /// Returns false if the read does not count as progress, because only a few bytes arrived that
-    /// cannot be decrypted yet. If the length of an encrypted record was corrupted in transit, that
-    /// can go on for minutes.
+    /// Returns false if only a few bytes arrived, and they cannot be decrypted yet. The caller must
+    /// not count such a read as a sign that the connection works. If the length of an encrypted
+    /// block was corrupted in transit, this node may wait for the end of that block for minutes.
     pub(crate) async fn read(&mut self, link: &Link) -> Result<bool, ConnectionError> {
         let before = self.unread().len();
         let read = self.read_some(link).await;
@@ -165,7 +169,8 @@ impl InputBuffer {
                 let _ = self.account.set_usage(0);
             }
         }
-        // Decryption grows the buffer by itself, so it must never find the buffer nearly full.
+        // Grow early, so that the decrypted bytes fit. Otherwise decryption would grow the buffer
+        // by itself, without the checks in `grow`.
         if self.bytes.len() - self.end <= self.normal_size - READ_BYTES {
             self.grow()?;
         }
@@ -229,13 +234,14 @@ impl Decryption {
 
 /// A packet whose last fragment has arrived.
 pub(super) struct CompletePacket {
-    /// The index at which [`splice`] inserts the packet's frames among the other frames of the same
-    /// read. That is where the last fragment was, counted without the fragments.
+    /// The index at which [`splice`] inserts this packet's frames among the other frames of the
+    /// same read. It is the number of ordinary frames, not fragments, that came before the packet's
+    /// last fragment.
     position: usize,
     bytes: Vec<u8>,
 }
 
-/// The incomplete packets of one connection.
+/// Collects the fragments of the large packets on one connection, until each packet is complete.
 pub(super) struct Reassembly {
     memory: Arc<Memory>,
     account: Account,
@@ -243,8 +249,8 @@ pub(super) struct Reassembly {
     incomplete: BTreeMap<u64, Vec<u8>>,
     /// The memory of `incomplete`.
     incomplete_bytes: usize,
-    /// The bytes that `account` is charged with: `incomplete_bytes`, and the packets that are being
-    /// applied.
+    /// The bytes that `account` counts against the memory limit: `incomplete_bytes`, plus the
+    /// complete packets whose frames are being applied.
     accounted_bytes: usize,
 }
 
@@ -290,8 +296,8 @@ impl Reassembly {
 
     fn set_accounted(&mut self, bytes: usize) {
         self.accounted_bytes = bytes;
-        // The promised bytes are for the copy that will be decoded. The call cannot fail, because
-        // an account for peers is never closed.
+        // The second argument reserves as many bytes again, for the copy that will be decoded. The
+        // call cannot fail: only the accounts of clients are closed when memory runs out.
         let _ = self.account.set_usage_and_promise(bytes, bytes);
     }
 
@@ -299,7 +305,8 @@ impl Reassembly {
     fn add(&mut self, fragment: Fragment<'_>) -> Result<Option<Vec<u8>>, ConnectionError> {
         let mut bytes = self.incomplete.remove(&fragment.packet).unwrap_or_default();
         let header = if bytes.is_empty() { fragment.bytes } else { &bytes };
-        // The outer checksum was right, so whatever is wrong here is the sender's fault.
+        // The packet that carried this fragment had a valid checksum, so an invalid header is the
+        // sender's fault, and not the network's.
         let size = packet_size(header).ok().flatten().ok_or(PacketError::Frames)?;
         let length = bytes.len() + fragment.bytes.len();
         if length > size {
@@ -332,8 +339,8 @@ impl Reassembly {
         let growth = memory_of(bytes) - before;
         self.incomplete_bytes += growth;
         self.set_accounted(self.accounted_bytes + growth);
-        // One packet may be as large as the memory limit, and the packets of other tables need
-        // memory in addition.
+        // Limit all incomplete packets together too. Allow `MIN_PACKET_LIMIT` bytes extra, because
+        // one packet may reach the limit by itself, and the packets of other tables must still fit.
         check_packet_size(self.incomplete_bytes.saturating_sub(MIN_PACKET_LIMIT), &self.memory)
     }
 }

@@ -1,4 +1,8 @@
-//! Reads the three connections of a link, and dispatches their frames.
+//! Reads the three connections of a link, and dispatches their *frames*, the encoded messages.
+//!
+//! The data connection carries ops, requests and syncs. The control connection carries small urgent
+//! messages, and the topics connection carries pub/sub. A *piece* is a `Chunk` or the `End` of a
+//! sync response.
 //!
 //! The data connection is the hot path. Suppose that one read brings 100 ops of the table `rooms`
 //! from node A. [`process_frames`] applies them directly to the table, several under each lock, and
@@ -44,11 +48,12 @@ const LARGE_BYTES: usize = 32 << 10;
 /// Number of records from which a frame may take long to apply, however small they are.
 const LARGE_RECORDS: usize = 512;
 
-/// The size of the backlog at which the reader waits, and with it all tables of the link.
+/// The bytes of frames that may wait in the [`Backlog`]. Above this, the reader stops reading,
+/// which delays all tables of the link.
 const MAX_BACKLOG_BYTES: usize = 16 << 20;
 
-/// Reads the data connection until it ends and its backlog is processed. Returns the reason for the
-/// end.
+/// Reads a link's data connection until it ends, and then waits until all received frames are
+/// processed. Returns the reason for the end.
 pub(crate) async fn run_data(
     engine: &Arc<Engine>,
     link: &Arc<Link>,
@@ -97,8 +102,8 @@ async fn read_data(
             }
             Err(error) => return error,
         }
-        // The runtime makes this task yield now and then by itself. Pieces of syncs take so long to
-        // apply that the task also yields after each read that had some.
+        // Tokio makes this task yield now and then by itself. But the chunks of a sync take so long
+        // to apply that the task also yields after each read that contained one.
         if link.pieces_in() != pieces {
             yield_cpu().await;
         }
@@ -148,8 +153,9 @@ fn process_frames(
                 apply_ops(engine, link, &similar, &mut buffer)?
             }
             Frame::Ping { sent } => {
-                // A peer that was paused serves clients once it has this reply. So writers must
-                // wait for that peer again before the reply is sent.
+                // A peer that was paused serves clients again once it has this pong, so it must
+                // miss no later write. `may_reply_to_ping` therefore makes this node's writers wait
+                // for the peer again before the pong is sent.
                 if engine.may_reply_to_ping(link) {
                     link.data().push_pong(sent);
                     has_pongs = true;
@@ -185,9 +191,9 @@ fn process_frames(
     Ok(())
 }
 
-/// Returns `first`, and the frames at the front of `rest` that can be applied with it under one
-/// lock of the table. Removes those from `rest`. This matters for clients that do not pipeline,
-/// which cause a frame for each command.
+/// Returns `first`, together with the frames at the front of `rest` that can be applied under the
+/// same lock of the table, and removes those frames from `rest`. This saves much locking if clients
+/// do not pipeline, because each of their commands then arrives in a frame of its own.
 fn gather_ops<'f>(first: OpsFrame<'f>, rest: &mut &[&'f [u8]]) -> Vec<OpsFrame<'f>> {
     let mut gathered = Vec::with_capacity(RawTable::RECORDS_PER_LOCK.min(1 + rest.len()));
     gathered.push(first);
@@ -244,12 +250,13 @@ fn apply_ops(
     Ok(Some(table))
 }
 
-/// Requests a sync if ops of this link are missing.
+/// Requests a sync from the peer if `arrival` shows a gap: the ops that were just applied depend on
+/// a write that this node lacks.
 fn sync_if_gap(engine: &Arc<Engine>, link: &Arc<Link>, table: &RawTable, arrival: OpArrival) {
     match arrival {
         OpArrival::InOrder => {}
         OpArrival::Gap => engine.handle(Event::Gap { from: link.incarnation(), table: table.id() }),
-        // The ops that a paused table did not take are fetched by a sync after the pause.
+        // A paused table has discarded the ops. A sync fetches them after the pause.
         OpArrival::Paused => {}
     }
 }
@@ -319,13 +326,15 @@ fn on_frame(
     Ok(())
 }
 
-/// Returns true if the message is a piece of a sync's response.
+/// Returns true if the message is a *piece* of a sync response: a `Chunk` of versions, or the final
+/// `End`. The sender's flow control counts only these.
 fn is_piece(message: &Message) -> bool {
     let Message::Sync { body, .. } = message else { return false };
     matches!(body, SyncBody::Chunk(_) | SyncBody::End(_))
 }
 
-/// Loads the records of a sync piece's keys into the CPU cache, as a table does for ops.
+/// If `message` is a chunk of a sync, prefetches this node's records for the chunk's keys into the
+/// CPU cache, so that the merge is faster.
 fn prefetch_keys(engine: &Arc<Engine>, message: &Message) {
     if let Message::Sync { table, body: SyncBody::Chunk(chunk), .. } = message
         && let Some(table) = engine.table(*table)
@@ -341,7 +350,8 @@ pub(crate) async fn run_control(
     end: ReadingEnd,
 ) -> ConnectionError {
     let process = |frame: &[u8]| match decode_frame(frame)? {
-        // This is an early copy of a pub/sub item. The item itself comes on the topics connection.
+        // A pub/sub frame on the control connection is an extra copy that is meant to arrive early.
+        // The original follows on the topics connection.
         envelope @ Frame::Published { .. } => {
             engine.links.topics().on_frame(link, &envelope);
             Ok(())
@@ -419,8 +429,8 @@ type ProcessResult = Result<(), ConnectionError>;
 /// Processes frames of a link.
 type ProcessFrames = fn(&Arc<Engine>, &Arc<Link>, &[&[u8]]) -> ProcessResult;
 
-/// Diverted frames, by their table. The frames under `None` must wait for the earlier ops of all
-/// tables.
+/// The frames that blocking tasks process instead of the reader, by their table. The frames under
+/// `None`, such as pongs, must wait for the earlier ops of all tables.
 type DivertedFrames = BTreeMap<Option<TableId>, Vec<Vec<u8>>>;
 
 /// The frames of one link that blocking tasks process, so that the reader need not wait for them.
@@ -430,13 +440,14 @@ struct Backlog<'a> {
     process: ProcessFrames,
     /// Each task returns the size of its frames.
     tasks: TaskSet<Result<usize, ConnectionError>>,
-    /// For each key of [`DivertedFrames`], a token that is cancelled when its latest task has
-    /// finished. The next task for that key waits for the token.
+    /// For each table, and for `None` as in [`DivertedFrames`], a token that is cancelled when the
+    /// latest task for that key has finished. The next task for the key waits for the token, which
+    /// keeps the frames in order.
     ends: BTreeMap<Option<TableId>, CancellationToken>,
     /// The size of the frames of all tasks that have not been joined yet.
     bytes: usize,
-    /// The size of the largest task since the backlog was last empty. It is added to the limit, so
-    /// that one huge transaction does not stop the reader.
+    /// The bytes of frames in the largest task since the backlog was last empty. This is added to
+    /// [`MAX_BACKLOG_BYTES`], so that one huge transaction does not stop the reader.
     largest: usize,
 }
 
@@ -446,18 +457,21 @@ impl<'a> Backlog<'a> {
         Backlog { engine, link, process, tasks, ends: BTreeMap::new(), bytes: 0, largest: 0 }
     }
 
-    /// Processes `frames` on this task, except those that must be diverted.
+    /// Processes `frames` on the reader's task, except those that would block the reader. Those go
+    /// to blocking tasks; see [`Backlog::divert`].
     async fn process(&mut self, mut frames: Vec<&[u8]>) -> ProcessResult {
         let diverted = self.divert(&mut frames).await?;
         (self.process)(self.engine, self.link, &frames)?;
-        // Start the tasks only now, because the frames above may have to precede theirs. The
-        // reverse order puts `None` last, so that its task waits for all others.
+        // Start the tasks only now, because their frames may have to follow frames that were just
+        // processed. In reverse order the key `None` comes last, so its task waits for the tasks of
+        // all tables.
         diverted.into_iter().rev().for_each(|(table, frames)| self.push(table, frames));
         Ok(())
     }
 
-    /// Removes from `frames` those that are large, or whose table is locked or has a backlog, and
-    /// returns them. First waits if the backlog is full.
+    /// Removes and returns the frames that a blocking task must process: large frames, and the
+    /// frames of a table that is locked or whose earlier frames still wait. If the backlog is full,
+    /// waits first until it has shrunk.
     async fn divert(&mut self, frames: &mut Vec<&[u8]>) -> Result<DivertedFrames, ConnectionError> {
         self.ends.retain(|_, end| !end.is_cancelled());
         if self.ends.is_empty() {

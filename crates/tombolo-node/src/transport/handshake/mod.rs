@@ -47,8 +47,9 @@ const LINGER_BYTES: u64 = 256 << 10;
 /// first frame also the magic bytes.
 const CHECKSUM_BYTES: usize = 4;
 
-/// Size in bytes to which the proofs on the data connection are padded, to test the path's MTU. It
-/// fills any usual packet, even a jumbo frame.
+/// The size in bytes to which the handshake's `Prove` messages are padded on the data connection,
+/// to test that the network passes large packets (MTU). It fills any usual IP packet, even a jumbo
+/// frame.
 const FULL_PACKET: usize = 9_000;
 
 /// Bytes that a frame with a list of nodes leaves free for the overhead of encryption.
@@ -105,8 +106,8 @@ impl HandshakeConfig {
         }
     }
 
-    /// Determines whether a link uses an old secret or cluster name. `secret` is the index in
-    /// `secrets` of the secret that was proved.
+    /// Returns whether a link had to use a secret or cluster name other than this node's preferred
+    /// one. `secret` is the index in `secrets` of the secret that the peer has proved to know.
     fn outdated(&self, secret: usize, hello: &Hello, welcome: &Welcome) -> OutdatedSettings {
         let cluster = hello::common_cluster(&hello.clusters, &welcome.clusters);
         OutdatedSettings { secret: secret > 0, cluster_name: cluster != Some(self.cluster()) }
@@ -129,8 +130,8 @@ pub(crate) struct NodeProfile {
     pub(crate) functions: Vec<u32>,
     /// True if the node has a data directory.
     pub(crate) has_data_dir: bool,
-    /// True if the node has a discovery back-end, and may bootstrap a cluster without
-    /// [`expect`](crate::NodeBuilder::expect).
+    /// True if the node uses discovery, and may start a new cluster without waiting for a minimum
+    /// number of nodes, because [`expect`](crate::NodeBuilder::expect) is not set.
     pub(crate) lacks_expect: bool,
     /// See [`NodeBuilder::failover_scope`](crate::NodeBuilder::failover_scope).
     pub(crate) failover_scope: FailoverScope,
@@ -166,8 +167,8 @@ impl NodeProfile {
     }
 }
 
-/// Which settings of a link use an accepted fallback instead of this node's preferred value. That
-/// happens while a new secret or cluster name is rolled out.
+/// Whether a link uses a secret or a cluster name that this node still accepts, but does not
+/// prefer. That happens while a new secret or cluster name is rolled out.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct OutdatedSettings {
     pub(crate) secret: bool,
@@ -403,8 +404,9 @@ async fn accepting(
     // Send the proof before any refusal, so that the dialer can tell that the refusal is authentic.
     let proof = hello::proof(&local.secrets[secret], Role::Acceptor, &hello, &welcome);
     channel.send_proofs(vec![proof], hello.connection).await?;
-    // The hello may have been delayed by any time. So it can prove that the dialer's clock is
-    // ahead, and never that it is behind. The dialer detects the latter from the welcome.
+    // The hello may have been delayed by any time. So its timestamp can prove that the dialer's
+    // clock is ahead, but not that the clock is behind. The dialer detects that case itself, from
+    // the timestamp in the welcome.
     hello::check_node(&mine, &hello.id, hello.clock, now.min(hello.clock), local.max_drift)?;
     let own_nodes = admit(&hello)?;
     channel.send_nodes(own_nodes, |nodes| Handshake::Accepted { nodes }).await?;
@@ -480,9 +482,9 @@ impl<'a> HandshakeIo<'a> {
         self.send_padded(message, 0).await
     }
 
-    /// Sends proofs, padded to a full packet on the data connection. A path may pass small packets
-    /// and drop large ones. Without this test the link would come up, and stall at the first large
-    /// record.
+    /// Sends the proofs that this node knows a secret. On the data connection, the message is
+    /// padded to fill an IP packet, because a network path may pass small packets and drop large
+    /// ones. Without this test the link would come up, and stall at the first large record.
     async fn send_proofs(&mut self, proofs: Vec<Proof>, kind: ConnectionKind) -> io::Result<()> {
         let min_length = if kind == ConnectionKind::Data { FULL_PACKET } else { 0 };
         self.send_padded(&Handshake::Prove { proofs }, min_length).await
@@ -583,8 +585,8 @@ impl<'a> HandshakeIo<'a> {
         }
     }
 
-    /// Decrypts a message. Once both sides have a key, only a refusal is accepted unencrypted,
-    /// because the dialer may refuse the welcome that carries the key.
+    /// Decrypts a message. Once this side has the key, all messages must be encrypted, except a
+    /// refusal: a dialer that refuses the `Welcome` may not have derived the key from it.
     fn decrypt(&mut self, message: Handshake) -> Result<Handshake, HandshakeError> {
         match (message, &mut self.cipher) {
             (Handshake::Sealed { records }, Some(cipher)) => {

@@ -105,12 +105,12 @@ fn hello_of(local: &HandshakeConfig) -> Hello {
     local.identity().hello(ConnectionKind::Data, 5, [1; 32], clock())
 }
 
-/// The first message of a side.
+/// Encodes `message` as the first message of a side, which begins with the magic bytes.
 fn opening(message: &Handshake) -> Vec<u8> {
     with_checksum(|bytes| hello::encode_opening(bytes, message))
 }
 
-/// A later message of a side.
+/// Encodes `message` without the magic bytes, like each message of a side after its first.
 fn later(message: &Handshake) -> Vec<u8> {
     with_checksum(|bytes| hello::encode_handshake(bytes, message))
 }
@@ -352,7 +352,7 @@ async fn a_node_that_dials_itself_detects_that_on_both_ends() {
 async fn another_protocol_version_is_refused_whatever_its_hello_looks_like() {
     let protocol = hello::PROTOCOL + 1;
     let mut bytes = opening(&Handshake::Hello(Hello { protocol, ..hello_of(&local("a")) }));
-    // This version of the protocol would call the rest garbled.
+    // Corrupt everything after the version number, as if a later version had another layout.
     let cluster = hello::MAGIC.len() + LENGTH_BYTES + 3;
     bytes[cluster..].fill(0xff);
     let expected = Refusal::Protocol { ours: hello::PROTOCOL, theirs: protocol };
@@ -607,8 +607,8 @@ async fn the_clock_of_an_unauthenticated_peer_is_not_checked() {
 #[tokio::test]
 async fn a_delayed_handshake_is_no_reason_for_a_refusal() {
     let strict = |name| HandshakeConfig { max_drift: 50, ..local(name) };
-    // A slow connection can hide a difference that is larger than allowed. The next link detects
-    // it.
+    // A slow connection can hide a clock difference that is larger than allowed. A later, faster
+    // handshake detects that difference.
     for clock in [clock, || clock().plus(100), || Millis(clock().0 - 100)] {
         let a = strict("a");
         let b = HandshakeConfig { clock, ..strict("b") };
