@@ -170,7 +170,7 @@ impl<S: Store> Replica<S> {
         self.time = now;
         self.delta.clear();
         match change {
-            Change::Put { value, expires, owner } if self.needs_one_pass() => {
+            Change::Put { value, expires, owner } if self.can_write_in_one_pass() => {
                 let meta = WriteMeta {
                     config_version: self.config_version(),
                     owner,
@@ -180,7 +180,7 @@ impl<S: Store> Replica<S> {
                 delta::open(&mut self.store, &mut self.delta, record).take(|_| true, Some(version));
                 Some(Edit { version, is_stored: true, kept: 0 })
             }
-            Change::Delete if self.needs_one_pass() && !self.remembers_deletes() => {
+            Change::Delete if self.can_write_in_one_pass() && !self.remembers_deletes() => {
                 self.delete(now, record)
             }
             _ => self.write_over_entries(now, record, change),
@@ -191,7 +191,7 @@ impl<S: Store> Replica<S> {
     /// them first. That requires a table without `owner_down=hide`, where a write must keep the
     /// versions of owners that are down, and without watchers, which need the old values.
     #[inline]
-    fn needs_one_pass(&self) -> bool {
+    fn can_write_in_one_pass(&self) -> bool {
         !self.owners.are_watched() && !self.delta.is_recording()
     }
 
