@@ -6,6 +6,9 @@
 //!
 //! # The mechanism
 //!
+//! A *job* is a request that has reached the leader. It is *long* if it may block or take a while,
+//! like a script, and otherwise *short*.
+//!
 //! The [`Sequencer`] keeps a [`JobQueue`] of [`Job`]s for each table that has work, and one task
 //! for each queue. The task repeats these steps ([`run_batches`]):
 //!
@@ -27,7 +30,7 @@
 //!
 //! - The queued jobs of a table are executed in the order of their arrival.
 //! - A table's next batch begins only after the previous one has committed.
-//! - A job is executed only in the term for which it was submitted.
+//! - A job is executed only in the *term*, or period of leadership, for which it was submitted.
 //!
 //! # Exceptions
 //!
@@ -57,17 +60,19 @@ use tombolo_core::{ExecutedReply, Refused, Reply, RequestId, TableId};
 use tombolo_data::{Call, Transaction};
 use tombolo_io::task;
 
-/// Size in bytes above which a queued call of a peer counts towards this node's memory budget for
-/// clients. Smaller calls are bounded by the requester's own budget, since each caller has only one
-/// call in flight.
+/// Size in bytes above which a peer's queued request counts towards this node's memory budget for
+/// clients. Smaller requests need no accounting here. Each client has only one request in flight,
+/// and the node that the client is connected to already counts it.
 const LARGE_CALL_BYTES: usize = 4_096;
 
-/// Number of hung calls at which a table refuses further long jobs. Each hung call occupies a
+/// Number of hung calls at which a table refuses further long requests, such as scripts. A hung
+/// call was cancelled for lack of progress, but its thread has not returned. So it occupies a
 /// thread of the pool that the disk and the links of all tables need too.
 const MAX_HUNG_CALLS: usize = 4;
 
-/// Size in bytes above which a short job takes milliseconds, and so runs in `block_in_place`. A
-/// proposal counts as short however large it is.
+/// Size in bytes above which a request takes milliseconds even if it is not marked as long, and so
+/// runs in `block_in_place`. For example, a proposal, which carries the finished writes of a
+/// transaction, is never marked as long, however large it is.
 const LARGE_JOB_BYTES: usize = 256 << 10;
 
 /// The procedure name that is substituted for a call that cannot be decoded. No node has such a
@@ -81,14 +86,15 @@ pub(crate) trait Backend: Sized + Send + Sync + 'static {
     type Ticket: Send + Sync;
     /// Extra information that a caller gets with its reply, such as the log index in Raft.
     type ReplyDetail: Send;
-    /// Work that needs a batch although no job is queued, such as a read barrier. The default value
-    /// means that there is none.
+    /// Work for which a batch must run although no request is queued, such as confirming a
+    /// linearizable read in Raft. The default value means that there is no such work.
     type BackgroundWork: Default + PartialEq + Send;
     /// The result of [`Backend::compute`], which [`Backend::commit`] consumes.
     type Computed: Send;
 
-    /// If a batch had at least this many jobs, the next batch waits briefly for their callers to
-    /// send more. By default it never waits.
+    /// If a batch had at least this many jobs, the next batch waits briefly until their callers
+    /// have sent their next requests, so that one commit serves them all. By default it never
+    /// waits.
     const GATHER_THRESHOLD: usize = usize::MAX;
 
     fn sequencer(&self) -> &Sequencer<Self>;
@@ -103,8 +109,9 @@ pub(crate) trait Backend: Sized + Send + Sync + 'static {
     /// the term has ended.
     fn term(&self, table: &RawTable) -> Option<u64>;
 
-    /// The fast path for a short job that finds the queue empty: executes the job on this thread,
-    /// and replies. Returns false, and does nothing, if this back end needs a batch for every job.
+    /// The fast path for a job that is not marked as long, and finds its table's queue empty:
+    /// executes the job on this thread, and replies. Returns false, and does nothing, if this back
+    /// end can commit only in batches, as Raft does.
     fn execute_at_once(
         self: &Arc<Self>,
         _table: &RawTable,
@@ -114,17 +121,18 @@ pub(crate) trait Backend: Sized + Send + Sync + 'static {
         false
     }
 
-    /// Waits until the batch can be computed. Returns false if the batch must be planned again.
+    /// Waits until the back end is ready to execute the jobs of `batch`. Returns false if the batch
+    /// is outdated. The sequencer then discards it, and plans a new batch from the queue.
     fn prepare(self: &Arc<Self>, _batch: &JobBatch<Self>) -> impl Future<Output = bool> + Send {
         async { true }
     }
 
     /// Executes the jobs of a batch, through [`JobBatch::execute`]. It may block only if the batch
-    /// is long.
+    /// consists of a long job, because only such a batch gets its own thread.
     fn compute(self: &Arc<Self>, batch: &mut JobBatch<Self>) -> Self::Computed;
 
-    /// Commits a computed batch, and arranges the replies to its jobs. The table's next batch
-    /// begins only after this future has resolved.
+    /// Commits the result of [`Backend::compute`], and arranges the replies to its jobs. The
+    /// table's next batch begins only after this future has resolved.
     fn commit(
         self: &Arc<Self>,
         batch: &JobBatch<Self>,
@@ -135,7 +143,8 @@ pub(crate) trait Backend: Sized + Send + Sync + 'static {
     /// refusal.
     fn reply(self: &Arc<Self>, table: &RawTable, job: &Job<Self::Ticket>, reply: Reply);
 
-    /// Called when a job of the table has begun to hang, and again when its thread has returned.
+    /// Called when a long job of the table was cancelled because it made no progress, and again
+    /// when that job's thread has finally returned.
     fn note_hanging(self: &Arc<Self>, _table: &RawTable) {}
 }
 
@@ -196,8 +205,9 @@ impl<B: Backend> Sequencer<B> {
         });
     }
 
-    /// Lets `change` add to, or take from, the background work of a table. Its second argument is
-    /// true while a long job is running, which delays that work.
+    /// Lets `change` modify the table's [`Backend::BackgroundWork`], the work for which a batch
+    /// must run although no request is queued. The second argument of `change` is true while a long
+    /// job, such as a script, is running. That work then has to wait for the job.
     pub(crate) fn change_background_work<R>(
         &self,
         backend: &Arc<B>,
@@ -250,13 +260,13 @@ impl<B: Backend> Sequencer<B> {
     }
 }
 
-/// The jobs that are committed together: either one long job, or consecutive short ones. Short jobs
-/// stay in the queue until [`JobBatch::execute`] takes them, so a batch can include jobs that
-/// arrive after it was planned.
+/// The requests (*jobs*) that are committed together: either one long job, such as a script, or
+/// consecutive short ones. Short jobs stay in the queue until [`JobBatch::execute`] takes them, so
+/// a batch can include jobs that arrive after the batch was created.
 pub(crate) struct JobBatch<B: Backend> {
     backend: Arc<B>,
     plan: BatchPlan,
-    /// The job of a long batch. It has already left the queue.
+    /// The only job of the batch, if that is a long job. It has already left the queue.
     long: Option<Arc<LongJob<B::Ticket>>>,
     /// Number of the jobs that were executed.
     executed: usize,
@@ -280,8 +290,9 @@ impl<B: Backend> JobBatch<B> {
         self.long.is_some() || self.with_queue(|queue| queue.has_jobs()) == Some(true)
     }
 
-    /// Calls `execute` for each job of the batch in order. Stops when `execute` breaks, when the
-    /// next job belongs to another batch, or when the time slice is used up.
+    /// Calls `execute` for each job of the batch in order. Stops when `execute` returns `Break`,
+    /// after [`LEADER_TIME_SLICE`], or when the next job needs another batch, because it is long or
+    /// belongs to another term.
     pub(crate) fn execute(
         &mut self,
         mut execute: impl FnMut(&Job<B::Ticket>, &Execution<'_>) -> ControlFlow<()>,
@@ -322,8 +333,9 @@ impl<B: Backend> JobBatch<B> {
         self.with_queue(|queue| queue.take(matches)).into_iter().flatten().map(|it| it.job)
     }
 
-    /// Runs `step` on the table's queue. The queue can be missing only for the batch of a cancelled
-    /// long job, whose thread has outlived it.
+    /// Runs `step` on the table's queue. Returns `None` if the queue no longer exists. That happens
+    /// only if a hung job was cancelled, and its thread calls this after the queue's task has
+    /// ended.
     fn with_queue<R>(
         &self,
         step: impl FnOnce(&mut JobQueue<B::Ticket, B::BackgroundWork>) -> R,
@@ -335,8 +347,9 @@ impl<B: Backend> JobBatch<B> {
     fn next(backend: &Arc<B>, table: TableId) -> Option<JobBatch<B>> {
         let mut queues = backend.sequencer().queues.lock();
         let queue = queues.get_mut(&table).expect("only the table's task removes its queue");
-        // Read the term while the queues are locked. Otherwise a job of a newer term could arrive
-        // in between, and would be dropped.
+        // `plan` drops all jobs that do not belong to the current term of leadership. So read the
+        // term while the queues are locked. Otherwise a new term could begin after the read, and
+        // its first job would be dropped.
         let Some(plan) = queue.plan(|table| backend.term(table)) else {
             queues.remove(&table);
             return None;
@@ -344,7 +357,8 @@ impl<B: Backend> JobBatch<B> {
         Some(JobBatch { backend: Arc::clone(backend), plan, long: None, executed: 0 })
     }
 
-    /// Computes the batch of a long job on a blocking thread, and watches its progress.
+    /// Executes a batch that consists of one long job, such as a script, on a blocking thread.
+    /// Cancels the job if it stops making progress.
     ///
     /// Returns `None` if the job has left the queue, was refused, has panicked, or was cancelled
     /// because it hangs. The job has written nothing in these cases.
@@ -370,8 +384,9 @@ impl<B: Backend> JobBatch<B> {
         };
         let mut thread =
             task::spawn_blocking(move || Arc::clone(&batch.backend).compute(&mut batch));
-        // Count the polls instead of reading the clock. If the entire process is suspended, the job
-        // makes no progress either, but it does not hang.
+        // Measure the time without progress by counting polls, and not by the clock. If the entire
+        // process is suspended, the clock advances and the job does not, but the job must not be
+        // cancelled as hung.
         let mut idle = Duration::ZERO;
         while idle < procedures.overdue_after() || !table.cancel_if_idle(&long.progress) {
             if let Ok(computed) = timeout(LONG_JOB_POLL_INTERVAL, &mut thread).await {
@@ -434,8 +449,8 @@ async fn run_batches<B: Backend>(backend: Arc<B>, table: TableId) {
             true => batch.compute_long().await,
             false => Some(backend.compute(&mut batch)),
         };
-        // End the batch before any reply is sent, so that a requester's next request does not find
-        // the table busy.
+        // Clear the table's busy flag before any reply is sent. Otherwise a requester's next
+        // request could still find the flag set, and would be queued instead of running at once.
         batch.with_queue(JobQueue::end_batch);
         if let Some(computed) = computed {
             backend.commit(&batch, computed).await;
@@ -449,8 +464,8 @@ async fn run_batches<B: Backend>(backend: Arc<B>, table: TableId) {
 /// A request that waits at the leader, or is being executed.
 pub(crate) struct Job<T> {
     pub(crate) id: RequestId,
-    /// The only term in which the job may be executed. See
-    /// [`Backend::term`].
+    /// The period of leadership for which the request was sent. The job is dropped if that period
+    /// has ended. See [`Backend::term`].
     pub(crate) term: u64,
     /// The encoded call.
     pub(crate) call: Arc<[u8]>,
@@ -483,13 +498,15 @@ struct JobQueue<T, C> {
     table: RawTable,
     jobs: VecDeque<QueuedJob<T>>,
     background_work: C,
-    /// True during the batch of a long job.
+    /// True while the current batch consists of a long job, such as a script.
     runs_long_job: bool,
-    /// The queue length that the next batch waits for. Dropping the sender ends that wait.
+    /// Set while the next batch waits for more jobs to arrive ([`JobBatch::gather`]). It has the
+    /// queue length to wait for, and a sender that is dropped at that length to end the wait.
     awaited: Option<(usize, oneshot::Sender<()>)>,
 }
 
-/// What the next batch of a table will be.
+/// Describes the next batch of a table: the term of leadership to which its jobs belong, and
+/// whether it has one long job or several short ones.
 #[derive(Clone)]
 struct BatchPlan {
     table: RawTable,
@@ -508,9 +525,9 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
         }
     }
 
-    /// Switches the queue to `table`, if that has replaced an earlier table with the same id. A
-    /// dropped table is ignored, because a batch that still runs on it must not switch the queue
-    /// back.
+    /// Points the queue at `table`, if `table` has replaced an earlier table with the same id. Does
+    /// nothing if `table` is dropped: a batch may still be running on the old table, and must not
+    /// point the queue back at it.
     fn follow(&mut self, table: &RawTable) {
         if !self.table.is_same_table(table) && !table.is_dropped() {
             assert_eq!(self.table.id(), table.id(), "a queue belongs to one id");
@@ -530,8 +547,9 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
         self.jobs.pop_front()
     }
 
-    /// Removes the job of the request `id`, and any retransmitted copies. With a `part`, removes
-    /// only that part from the job's [`SharedCall`](tombolo_data::SharedCall).
+    /// Removes the job of the request `id`, and any retransmitted copies. One request can carry the
+    /// operations of several callers ([`SharedCall`](tombolo_data::SharedCall)). If `part` is
+    /// given, only the operations of the caller with that index are removed.
     fn cancel(&mut self, id: RequestId, part: Option<usize>) {
         let Some(part) = part else { return self.jobs.retain(|it| it.job.id != id) };
         for QueuedJob { job, .. } in self.jobs.iter_mut().filter(|it| it.job.id == id) {
@@ -563,8 +581,9 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
         arrived
     }
 
-    /// Drops the jobs that do not belong to the current term, and plans a batch for the rest.
-    /// Returns `None` if there is no work, or if this node has no term.
+    /// Drops the jobs that were sent for another term of leadership than the current one, and
+    /// describes the next batch of the remaining jobs. Returns `None` if there is no work, or if
+    /// this node does not lead.
     fn plan(&mut self, term: impl FnOnce(&RawTable) -> Option<u64>) -> Option<BatchPlan> {
         let term = term(&self.table);
         self.jobs.retain(|it| Some(it.job.term) == term);
@@ -574,7 +593,8 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
         Some(BatchPlan { table: self.table.clone(), term, is_long: self.runs_long_job })
     }
 
-    /// Records that no job is running. The table stays busy only if jobs are queued.
+    /// Records that no job is running. The table's `is_busy` flag, which makes local writes join
+    /// the queue, stays set only if jobs are queued.
     fn end_batch(&mut self) {
         self.runs_long_job = false;
         self.table.access().set_busy(self.has_jobs());
@@ -585,8 +605,9 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
 
 type ReplySenders<N> = HashMap<RequestId, oneshot::Sender<(Reply, N)>>;
 
-/// The tasks on this node that wait for the reply to a request, by request id. Each gets a reply,
-/// and a detail `N` from the back end. The map is `None` once the node has stopped.
+/// The tasks on this node that wait for the reply to a request, by request id. Each gets the reply,
+/// and extra information of the type `N`: see [`Backend::ReplyDetail`]. The map is `None` once the
+/// node has stopped.
 pub(crate) struct Callers<N>(Mutex<Option<ReplySenders<N>>>);
 
 impl<N> Default for Callers<N> {

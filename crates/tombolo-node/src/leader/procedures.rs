@@ -5,6 +5,9 @@
 //! Redis commands. A few procedures, such as the one for atomic operations, are built into
 //! `tombolo-data`.
 //!
+//! A *call* is a request to run a procedure. It is *long* if it may block or take a while, like a
+//! script, and then gets its own thread.
+//!
 //! A procedure may panic or hang. A panic becomes a refusal of the request. Hung calls are tracked
 //! here, so that the node can report them, and can limit how many threads they occupy.
 
@@ -91,8 +94,8 @@ impl Procedures {
         if call.is_long {
             transaction.charge_commit();
         }
-        // Refuse an output that exceeds the memory limit. The requester would close the link over
-        // which it arrives.
+        // Refuse an output that exceeds the maximum size of a reply. The requester would close the
+        // link on receiving such a reply.
         let fits = output.len() <= table.memory().max_request_bytes();
         let is_denied = transaction.meter().is_some_and(|it| it.halt() == Some(HaltReason::Denied));
         if fits && !is_denied { Ok(output) } else { Err(Refused::TooLarge) }

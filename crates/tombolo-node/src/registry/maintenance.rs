@@ -51,12 +51,13 @@ const JOIN_ABORT_PERCENT: u64 = 125;
 /// Minimum number of freed bytes for which it is worth returning memory to the system.
 const MIN_TRIM_BYTES: u64 = 2 << 20;
 
-/// The memory need of an initial sync is estimated only after 1/20 of the expected records has
-/// arrived.
+/// A new node estimates how much memory it will need after its initial sync. It does so only once
+/// 1/20 of the expected records has arrived, because a smaller sample would be unreliable.
 const ESTIMATE_SAMPLE_DIVISOR: u64 = 20;
 
-/// The tables that garbage collection visits in rotation, even if they have not changed. An idle
-/// table still has to forget the requests that it executed long ago.
+/// The tables that garbage collection visits in rotation, even if they have not changed. A table
+/// remembers the ids of executed requests to detect retries, and even an idle table must free the
+/// old ids.
 #[derive(Default)]
 pub(crate) struct IdleTables {
     tables: Vec<RawTable>,
@@ -100,8 +101,8 @@ impl TableRegistry {
         }
     }
 
-    /// Frees the records of dropped tables. Waiting for their last handle would not do, because
-    /// applications and connections may keep one for a long time.
+    /// Frees the records of dropped tables. It does not wait until the last `RawTable` handle of
+    /// such a table is gone, because applications and connections may keep one for a long time.
     fn wipe_dropped(&self, lifecycle: &Lifecycle) {
         let dropped = std::mem::take(&mut *self.index.dropped.lock());
         if dropped.is_empty() {
@@ -117,8 +118,9 @@ impl TableRegistry {
                 while let Some(from) = next {
                     next = table.peek_core(|core| core.wipe(&from));
                 }
-                // A dropped table gets no more garbage collection, which would otherwise do these
-                // two steps.
+                // Empty the store's list of records that range tombstones have deleted, and free
+                // the memory of the removed records. Garbage collection normally does both, but
+                // does not visit a dropped table.
                 while table.peek_core(|core| core.store_mut().take_cleared()).is_some() {}
                 table.peek_core(|core| core.store_mut().free_removed());
                 table.access().running().cancel();
@@ -130,8 +132,9 @@ impl TableRegistry {
     /// runs on a blocking thread, because the policy may call the application. Does nothing if a
     /// pass is already running.
     ///
-    /// `rank` is this node's position among the nodes that may write resolutions: see
-    /// [`Effect::ResolveConflicts`](tombolo_core::Effect::ResolveConflicts).
+    /// Only one node should write the chosen values (the *resolutions*). `rank` is the number of
+    /// nodes that have precedence over this one for that job, or `None` if this node must write
+    /// none. See [`Effect::ResolveConflicts`](tombolo_core::Effect::ResolveConflicts).
     pub(crate) fn resolve_conflicts(
         &self,
         lifecycle: &Lifecycle,
@@ -147,8 +150,9 @@ impl TableRegistry {
         lifecycle.runtime().spawn_blocking(move || {
             // The siblings are copied, so that the policy runs while the table is not locked.
             let resolvable = table.with_core(|core| core.resolvable(now(), MAX_KEYS_PER_PASS));
-            // The nodes of lower rank may lack the application's function. Step in if they have
-            // written nothing for a while.
+            // The node of rank 0 normally writes the resolutions. But the nodes before this one may
+            // lack the application's conflict function, so step in if they have written nothing for
+            // a while.
             let is_next = |rank| {
                 table.conflict_resolver().calls_application
                     && table.resolution_passes().has_waited_for_rank(rank)
@@ -195,7 +199,7 @@ impl TableRegistry {
         let has_risen = eviction_trigger.has_risen(self.memory.records(), limit);
         eviction_trigger.is_evicting = (eviction_trigger.is_evicting || has_risen && !is_joining)
             && self.memory.is_nearly_full()
-            // Evict the fraction of the limit that the check above requires to be free.
+            // `is_nearly_full` is true if less than 1/128 of the limit is free, so evict that much.
             && self.evictable_tables.evict(limit / 128);
         true
     }
@@ -268,9 +272,11 @@ impl TableRegistry {
     }
 }
 
-/// Applies the table's policy to the siblings of one key. Returns true if the policy has found a
-/// resolution, which this node writes only if it `leads`. If the policy leaves the key unresolved,
-/// every node raises an alarm.
+/// Applies the table's policy to the siblings of one key. Returns true if the policy has chosen a
+/// result. This node writes that result only if `leads` is true, which means that it is the one
+/// node in charge of writing resolutions.
+///
+/// If the policy cannot decide, every node reports the key as unresolved, and the result is false.
 fn resolve_key(
     callbacks: &Callbacks,
     table: &RawTable,
@@ -282,8 +288,8 @@ fn resolve_key(
     };
     let siblings: Vec<EntryRef<'_>> = resolvable.siblings.iter().map(|one| one.as_ref()).collect();
     let resolver = table.conflict_resolver();
-    // Leave the key for a later pass if the application may still register its function, or if an
-    // earlier call for this key hangs.
+    // Leave the key for a later pass if the policy's conflict function is not on this node yet but
+    // may still come, or if an earlier call of the function for this key hangs.
     let is_on_its_way =
         resolver.awaits_function() && !table.resolution_passes().is_function_missing();
     let is_early = is_on_its_way || resolvable.agree() && resolver.lacks_function();
@@ -309,8 +315,8 @@ fn resolve_key(
             }
             return false;
         }
-        // Only one node on each side of a partition writes resolutions. Those of two nodes would be
-        // siblings again.
+        // Only one node on each side of a partition writes resolutions. If two nodes did, their
+        // resolutions would be concurrent writes, and so a new conflict.
         _ if !leads => {}
         PolicyDecision::Keep(at) => {
             if !resolvable.agree() && resolver.lacks_field(&siblings) {
@@ -321,9 +327,10 @@ fn resolve_key(
                 );
             }
             let kept = &resolvable.siblings[at];
-            // With a function of the application, write the chosen value again instead of deleting
-            // the others. Two nodes may choose differently, and each would then delete the value
-            // that the other keeps.
+            // If the application's function has chosen, write the chosen value again as a new
+            // version, instead of only deleting the other siblings. That function may choose
+            // differently on nodes A and B. Each node would then delete the value that the other
+            // keeps, and no value would be left.
             let resolved = match (&kept.value, resolver.calls_application) {
                 (Some(value), true) => Resolution::Value { value, expires: kept.expires },
                 _ => table.peek_core(|core| core.keeping(kept)),
@@ -339,8 +346,9 @@ fn resolve_key(
     true
 }
 
-/// Decides when to return free memory to the system. This concerns the general allocator, which has
-/// tombstones and the indexes of collections, for example, and not the heap of the records.
+/// Decides when to return free memory to the system. Records live in a separate heap, which
+/// compaction shrinks. This concerns only the general allocator, which has everything else, such as
+/// tombstones and the indexes of collections.
 #[derive(Default)]
 struct TrimTrigger {
     /// Peak usage in bytes since free memory was last returned to the system.
@@ -348,8 +356,10 @@ struct TrimTrigger {
 }
 
 impl TrimTrigger {
-    /// Returns true if the allocator's usage, `elsewhere`, has fallen from its peak by a noticeable
-    /// part of the node's total usage, `used`. Both are in bytes.
+    /// Returns true if enough memory was freed to be worth returning to the system. `elsewhere` is
+    /// the number of bytes allocated outside the heap of the records, and `used` is the node's
+    /// total. `elsewhere` must have fallen from its peak by more than 1/64 of `used`, and by more
+    /// than [`MIN_TRIM_BYTES`].
     fn is_due(&mut self, elsewhere: u64, used: u64) -> bool {
         self.peak = self.peak.max(elsewhere);
         let is_due = self.peak - elsewhere > MIN_TRIM_BYTES.max(used / 64);
@@ -395,7 +405,7 @@ impl WarningState {
     fn should_warn(&mut self, percent: u64) -> bool {
         let reached =
             |percent| WARNING_THRESHOLDS.iter().filter(|threshold| percent >= **threshold).count();
-        // Re-arm any threshold that usage has fallen well below.
+        // If usage has fallen well below a threshold, allow its warning to be logged again.
         self.logged = self.logged.min(reached(percent + WARNING_HYSTERESIS));
         let is_new = reached(percent) > self.logged;
         self.logged = self.logged.max(reached(percent));

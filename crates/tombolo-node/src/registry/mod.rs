@@ -17,6 +17,10 @@
 //! Invariant: only the `RegistryHost` adds tables to the index or removes them, so the node
 //! machine's lock orders all such changes. Every table that can be found by name can also be found
 //! by id.
+//!
+//! A table is *open* once it has its initial data and accepts writes. A table is *shadowed* while a
+//! strict table has the same name: `orders` then appears as `orders~shadowed`. A *dump* is a peer's
+//! reading of all records of a table, page by page.
 
 pub(crate) mod maintenance;
 
@@ -43,10 +47,12 @@ use tombolo_status::SyncStatus;
 use tombolo_store::{ConcurrentStore, KeyOrder, TableMemory};
 use tombolo_wire::{DumpPage, DumpPart, DumpRecord, DumpRequest};
 
-/// Bytes of records at which a page of a dump ends.
+/// Size in bytes at which a page of a dump is full. A dump sends all records of a table to a peer
+/// that calls `RawTable::remote_dump`.
 const MAX_DUMP_PAGE_BYTES: usize = 256 * 1024;
 
-/// Maximum number of dumps in progress. Beyond that, the dump that has been idle the longest fails.
+/// Maximum number of `RawTable::remote_dump` calls of peers whose position this node remembers.
+/// Beyond that, the dump that has been idle the longest fails.
 const MAX_OPEN_DUMPS: usize = 1_024;
 
 /// The engine's view of the node's tables, and of the work that is waiting for them.
@@ -57,7 +63,7 @@ pub(crate) struct TableRegistry {
     lists: WorkLists,
     memory: Arc<Memory>,
     evictable_tables: Arc<EvictableTables>,
-    /// Names of the tables that must open before the node is ready.
+    /// Names of the tables that must accept writes before the node reports that it is ready.
     required: Mutex<BTreeSet<String>>,
     /// Names of the tables that must be saved to disk now, without waiting for the snapshot
     /// interval.
@@ -66,8 +72,8 @@ pub(crate) struct TableRegistry {
     wants_save: Notify,
     /// Notified when a table was dropped.
     dropped: Notify,
-    /// For the status: the last sync of each table with each peer that has changed anything, or the
-    /// first sync if none has.
+    /// For each table and peer, the sync that the node's status shows. That is the last sync that
+    /// changed anything, or the first sync if none has.
     syncs: Mutex<BTreeMap<TableId, BTreeMap<String, SyncStatus>>>,
     dumps: Mutex<DumpCursors>,
 }
@@ -119,8 +125,9 @@ impl TableRegistry {
         self.index.of_backend(backend)
     }
 
-    /// Returns the tables that are repaired by syncs. Only they count for the node's freshness,
-    /// because the age of a strict table is not known.
+    /// Returns all tables except the strict ones, which get their writes from the Raft log instead
+    /// of ops and syncs. Only the returned tables count when the node estimates how stale its data
+    /// may be, because that is not known for a strict table.
     pub(crate) fn synced(&self) -> Vec<RawTable> {
         self.of_backend(TableBackend::Merging)
     }
@@ -139,7 +146,8 @@ impl TableRegistry {
         self.lists.long_locks.any_running()
     }
 
-    /// Keeps the node from reporting that it is ready until the table has opened.
+    /// Keeps the node from reporting that it is ready until the table has its initial data, and
+    /// accepts writes.
     pub(crate) fn require(&self, name: &str) {
         self.required.lock().insert(name.to_owned());
     }
@@ -149,7 +157,8 @@ impl TableRegistry {
         self.required.lock().remove(name);
     }
 
-    /// Returns the names of the required tables that have not opened yet.
+    /// Returns the names of the tables that were passed to [`Self::require`], and do not accept
+    /// writes yet.
     pub(crate) fn unopened(&self) -> Vec<String> {
         let mut required = self.required.lock();
         required.retain(|name| !self.named(name).is_some_and(|table| table.is_writable()));
@@ -202,14 +211,16 @@ impl TableRegistry {
         self.lists.gc_due.non_empty().await;
     }
 
-    /// Waits until a table has writers that wait for acknowledgements, and may not have set a
-    /// timer.
+    /// Waits until a table has writers that wait for acknowledgements. Such writers start without a
+    /// timer for their timeout, so the caller must then call [`Self::request_ack_timers`]
+    /// periodically.
     pub(crate) async fn awaiting_acks(&self) {
         self.lists.awaiting_acks.non_empty().await;
     }
 
     /// Wakes the writers that have waited for acknowledgements since the previous call, so that
-    /// they set their timers. Returns the tables that had waiting writers.
+    /// they set timers for their timeouts. A timer costs more than a write, so writers set none at
+    /// first. Returns the tables that had waiting writers.
     pub(crate) fn request_ack_timers(&self) -> Vec<RawTable> {
         let tables = self.with_ids(&self.lists.awaiting_acks.take());
         tables.iter().for_each(|table| table.acks().request_timers());
@@ -297,7 +308,8 @@ pub(crate) struct TableIndex {
     /// The names that belong to strict tables. Another table with such a name is *shadowed*: it
     /// appears as `NAME~shadowed`.
     strict_names: Mutex<BTreeSet<String>>,
-    /// Used as a latch: cancelled when the first strict table appears.
+    /// Signals that this node has, or has ever had, a strict table. The token is "cancelled" when
+    /// the first one appears, and stays so.
     #[cfg(feature = "strict")]
     has_strict: CancellationToken,
     /// Notified when a strict table is created.
@@ -345,21 +357,22 @@ impl RegistryHost {
         self.index.by_name.pin().insert(table.name().to_owned(), table.clone());
     }
 
-    /// Returns true if the table's name currently leads to this very table.
+    /// Returns true if a lookup of the table's name finds this very table, and not another table of
+    /// the same name.
     fn is_named(&self, table: &RawTable) -> bool {
         self.index.by_name.pin().get(table.name()).is_some_and(|it| it.is_same_table(table))
     }
 
-    /// Removes a table from the index, and closes it. The next garbage collection frees its
-    /// records.
+    /// Removes a table from the index, and makes it refuse all writes. The next garbage collection
+    /// frees its records.
     fn drop_table(&self, id: TableId) {
         let Some(table) = self.index.by_id.pin().remove(&id).cloned() else { return };
         if self.is_named(&table) {
             self.index.by_name.pin().remove(table.name());
         }
-        // The maps free removed entries in batches, separately for each thread. Tables are dropped
-        // rarely, so without a flush the batch might never fill, and would keep this table in
-        // memory.
+        // These lock-free maps defer the freeing of removed entries until a thread has collected a
+        // batch of them. Tables are dropped rarely, so that batch might never fill, and the table
+        // would stay in memory. Flush the batch now.
         self.index.by_id.guard().flush();
         self.index.by_name.guard().flush();
         table.mark_dropped();
@@ -369,8 +382,8 @@ impl RegistryHost {
 
 #[cfg(feature = "strict")]
 impl RegistryHost {
-    /// Finds or creates a strict table, sets its configuration, and opens it. A new table cannot be
-    /// found by name until [`RegistryHost::name_strict`].
+    /// Finds or creates a strict table, sets its configuration, and makes it accept writes. A new
+    /// table cannot be found by name until [`RegistryHost::name_strict`].
     pub(crate) fn open_strict(&self, new: NewTable<'_>) -> RawTable {
         let found = self.index.by_id.pin().get(&new.id).cloned();
         let found = found.filter(|table| table.backend() == TableBackend::Raft);
@@ -396,7 +409,8 @@ impl RegistryHost {
         names
     }
 
-    /// Makes strict tables findable by their names. Call [`RegistryHost::shadow`] afterwards.
+    /// Makes strict tables findable by their names. Call [`RegistryHost::shadow`] afterwards, to
+    /// rename any other tables that have the same names.
     pub(crate) fn name_strict(&self, tables: &[&RawTable]) {
         for table in tables.iter().filter(|table| !self.is_named(table)) {
             self.name(table);
@@ -406,7 +420,8 @@ impl RegistryHost {
     }
 
     /// Reserves `names` for strict tables. Other tables with these names are renamed to
-    /// `NAME~shadowed`, and shadowed tables whose names are free again get them back.
+    /// `NAME~shadowed`, and a table that was renamed earlier gets its name back if that name is no
+    /// longer among `names`.
     pub(crate) fn shadow(&self, names: BTreeSet<String>) {
         for table in &self.index.of_backend(TableBackend::Merging) {
             let is_shadowed = names.contains(table.original_name());
@@ -468,7 +483,7 @@ impl tombolo_core::TableHost for RegistryHost {
     }
 }
 
-/// The positions of the dumps in progress.
+/// The position that each `RawTable::remote_dump` of a peer has reached in this node's records.
 ///
 /// The protocol's cursor is a `u64`, which cannot express a position inside a large collection. So
 /// the real position stays here, and the peer gets a number that stands for it. The numbers grow,

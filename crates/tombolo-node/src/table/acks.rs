@@ -12,6 +12,10 @@
 //!
 //! A leader also waits for acknowledgements on behalf of the followers whose requests it has
 //! executed. [`DeferredReplies`] has the replies that it owes them.
+//!
+//! A peer is *awaited* if `Ack::All` waits for it. That is every linked peer that has the table,
+//! except for peers that are unresponsive or do not keep up, and in a `zonal` table for the peers
+//! in other sites.
 
 use super::work_lists::WorkListHandle;
 use crate::acknowledgement::Receipt;
@@ -33,23 +37,29 @@ use tombolo_core::{Incarnation, RequestId};
 pub(crate) struct AckTracker {
     /// Sequence number of this node's last write.
     written: AtomicU64,
-    /// Sequence number up to which all awaited peers have acknowledged. A peer is *awaited* if
-    /// `Ack::All` waits for it.
+    /// Sequence number up to which all *awaited* peers have acknowledged this node's writes. Those
+    /// are the peers that `Ack::All` waits for: the linked ones, except slow ones and, in a `zonal`
+    /// table, those in other sites.
     acked: AtomicU64,
-    /// Writers that wait until all awaited peers have one of this node's writes. `acked` alone
-    /// decides when they are woken.
+    /// Writers that wait with `Ack::All` for a write of this node. Each is woken when `acked`
+    /// reaches the sequence number of its write.
     for_all: AckWaiters,
     /// Writers that wait for anything else, such as a number of copies. They are woken after every
-    /// step of the core table, and check their condition themselves.
+    /// `RawTable::with_core`, which may have recorded an acknowledgement, and check their condition
+    /// themselves.
     for_some: AckWaiters,
-    /// A cache for `Acked::by`: a sequence number, and the sorted names of all peers at a moment
-    /// when each had that write. All writers that one acknowledgement releases return these names,
-    /// without taking the table's lock.
+    /// A sequence number, and the sorted names of all peers, each of which has this node's writes
+    /// up to that number.
+    ///
+    /// A finished write returns the names of the peers that have it (`Acked::by`). One
+    /// acknowledgement can finish many writes. With this cache, they need not each take the table's
+    /// lock to find the names.
     ///
     /// Invariant: `confirmed` changes under the table's lock, and is reset when the peers change.
     confirmed: ArcSwap<(u64, Arc<[String]>)>,
     deferred_replies: DeferredReplies,
-    /// Handle for the list of tables with waiting writers.
+    /// Adds this table to the node's list of tables with waiting writers. A periodic task calls
+    /// [`AckTracker::request_timers`] for the tables on that list.
     awaiting_acks: WorkListHandle,
 }
 
@@ -72,7 +82,8 @@ impl AckTracker {
         self.written.load(Acquire)
     }
 
-    /// Returns the sequence number up to which all awaited peers have acknowledged.
+    /// Returns the sequence number up to which this node's writes are acknowledged by all peers
+    /// that `Ack::All` waits for.
     #[inline]
     pub(crate) fn acked(&self) -> u64 {
         self.acked.load(Acquire)
@@ -93,7 +104,8 @@ impl AckTracker {
         }
     }
 
-    /// Records how far all awaited peers have acknowledged. Returns true if that has changed.
+    /// Records the sequence number up to which all peers that `Ack::All` waits for have
+    /// acknowledged. Returns true if the number has changed.
     pub(crate) fn note_acked(&self, acked: u64) -> bool {
         debug_assert!(acked <= self.written(), "only a write can be acknowledged");
         self.acked.swap(acked, AcqRel) != acked
@@ -104,7 +116,8 @@ impl AckTracker {
         self.confirmed.store(Arc::new((seq, names)));
     }
 
-    /// Undoes [`AckTracker::confirm`], because a peer was attached or detached.
+    /// Empties the cache of [`AckTracker::confirm`], because the set of peers has changed, and the
+    /// cached names are outdated.
     pub(crate) fn forget_confirmed(&self) {
         self.confirmed.store(Arc::default());
     }
@@ -116,13 +129,15 @@ impl AckTracker {
         (seq <= *confirmed).then(|| Arc::clone(names))
     }
 
-    /// Wakes the writers whose wait a step of the core table may have ended. `has_moved` is the
-    /// result of [`AckTracker::note_acked`]. The caller must hold no lock.
+    /// Wakes the writers that may now have enough acknowledgements. `has_moved` is the result of
+    /// [`AckTracker::note_acked`]: true if [`AckTracker::acked`] has changed. The caller must hold
+    /// no lock.
     pub(crate) fn release(&self, has_moved: bool, delegation: &Delegation) {
         if has_moved {
             self.for_all.release(self.acked(), delegation);
         }
-        // Any step may have recorded one more copy of a write.
+        // Even if `acked` has not moved, one more peer may have acknowledged a write. That can be
+        // enough for a writer that waits for a number of copies.
         self.for_some.release_all();
     }
 
@@ -134,15 +149,18 @@ impl AckTracker {
 
     /// Returns true if the writer of `seq` seems to be the only active one: all earlier writes are
     /// acknowledged, and the last acknowledgement woke at most two writers. Such a writer should
-    /// flush the links at once, because nobody would share a later flush.
+    /// flush the links to their sockets at once. Delaying the flush pays only if other writers add
+    /// their ops meanwhile.
     #[inline]
     pub(crate) fn is_alone(&self, seq: u64) -> bool {
         self.acked() + 1 >= seq && !self.for_all.woke_many()
     }
 
-    /// Registers the waker of the writer of `seq`, and returns the number of writers in its queue.
-    /// `is_for_all` is true if [`AckTracker::acked`] alone ends the wait. `is_timed` is true if the
-    /// writer has already set a timer.
+    /// Registers the waker of a writer that waits for acknowledgements of the write `seq`. Returns
+    /// the number of writers in the queue that it has joined.
+    ///
+    /// `is_for_all` is true if the writer only needs [`AckTracker::acked`] to reach `seq`.
+    /// `is_timed` is true if the writer has already set a timer for its timeout.
     #[inline]
     pub(crate) fn register(
         &self,
@@ -175,7 +193,7 @@ impl AckTracker {
 #[derive(Default)]
 struct AckWaiters {
     queue: Mutex<AckWaitQueue>,
-    /// Number of wakers that the last release woke.
+    /// Number of writers that the last call of [`AckWaiters::release`] woke.
     woken: AtomicUsize,
 }
 
@@ -210,7 +228,8 @@ impl AckWaiters {
         waiting.len()
     }
 
-    /// Wakes the waiters of all writes up to `seq`, through `delegation`.
+    /// Wakes the waiters of all writes up to `seq`. If they are many, `delegation` may wake only
+    /// the first, whose task then wakes the others.
     fn release(&self, seq: u64, delegation: &Delegation) {
         let mut woken = 0;
         // Wake without the lock, because a waker may run its task at once. The wakers are moved to
@@ -242,8 +261,8 @@ impl AckWaiters {
         }
     }
 
-    /// Returns true if the last release woke so many writers that their next writes can share a
-    /// flush.
+    /// Returns true if the last acknowledgement woke more than two writers. They will probably all
+    /// write again soon, so it pays to send their next ops in one flush of the links.
     fn woke_many(&self) -> bool {
         self.woken.load(Relaxed) > 2
     }
@@ -285,7 +304,8 @@ impl AckWaiters {
 pub(crate) struct DeferredReply {
     pub(crate) requester: Incarnation,
     pub(crate) id: RequestId,
-    /// The number of the attempt with which the requester has sent the request.
+    /// A requester may send one request several times, and numbers these attempts. This is the
+    /// attempt that the reply answers.
     pub(crate) attempt: u32,
     pub(crate) receipt: Receipt,
     /// The output of the procedure.
@@ -296,8 +316,9 @@ pub(crate) struct DeferredReply {
     pub(crate) deadline: Instant,
 }
 
-/// The deferred replies of one table that wait for all awaited peers. One task serves the entire
-/// queue, because one acknowledgement usually covers many writes.
+/// The replies that the leader of one table holds back until the peers have acknowledged their
+/// writes, as `Ack::All` demands. One task serves the entire queue, because one acknowledgement
+/// usually covers many writes.
 ///
 /// Invariant: the queue is sorted by deadline.
 #[derive(Default)]
@@ -307,8 +328,8 @@ impl DeferredReplies {
     /// Appends a reply, and returns the length of the queue. If the length is 1, the caller must
     /// start the task that serves the queue.
     ///
-    /// Returns the reply as the error if its deadline is earlier than that of the last one. The
-    /// caller must then wait for that reply separately.
+    /// If the reply's deadline is earlier than that of the last queued reply, it is not queued, but
+    /// returned as the error. The caller must then wait for that reply separately.
     pub(crate) fn push(&self, reply: DeferredReply) -> Result<usize, DeferredReply> {
         let mut all = self.0.lock();
         // The task watches only the first deadline, so no later entry may have an earlier one.
@@ -324,8 +345,9 @@ impl DeferredReplies {
         self.0.lock().front().map(|first| (first.receipt, first.deadline))
     }
 
-    /// Removes the first reply, and the replies after it whose writes have a sequence number up to
-    /// `acked`. The flag is true if the queue is now empty, so that its task must end.
+    /// Removes and returns the replies that can be sent now: the first one, and those that follow
+    /// it as long as their writes have a sequence number up to `acked`. The flag is true if the
+    /// queue is now empty, so that its task must end.
     pub(crate) fn take(&self, acked: u64) -> (Vec<DeferredReply>, bool) {
         let mut all = self.0.lock();
         // The first reply is due in any case: its write is acknowledged, or its deadline has

@@ -46,8 +46,8 @@ impl TableBackend {
         self == TableBackend::Raft
     }
 
-    /// Returns true if a read of this node's replica must first pass a
-    /// [barrier](crate::RawTable::barrier).
+    /// Returns true if a read must first call [`barrier`](crate::RawTable::barrier), which waits
+    /// until this node has all acknowledged writes, like ReadIndex in Raft.
     #[inline]
     pub fn needs_read_barrier(self) -> bool {
         self == TableBackend::Raft
@@ -73,7 +73,8 @@ impl TableBackend {
         self == TableBackend::Raft
     }
 
-    /// Returns true if keys expire by the time of the last log entry, and not by the cluster time.
+    /// Returns true if keys expire by the time in the last applied Raft log entry, and not by the
+    /// nodes' clocks.
     #[inline]
     pub(crate) fn uses_log_time(self) -> bool {
         self == TableBackend::Raft
@@ -86,7 +87,8 @@ impl TableBackend {
         self == TableBackend::Merging
     }
 
-    /// Returns true if the table may have an eviction policy, unless it is a bag.
+    /// Returns true if this back end supports eviction policies. A bag, in which a key has several
+    /// values, cannot have such a policy with either back end.
     #[inline]
     pub fn can_evict(self) -> bool {
         self == TableBackend::Merging

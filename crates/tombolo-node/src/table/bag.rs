@@ -20,13 +20,14 @@ use tombolo_core::Kind;
 use tombolo_data::encoding::composite;
 
 impl RawTable {
-    /// Adds an object to a bag. Equal objects are stored once. Adding an object that already exists
-    /// is still a write, so that a concurrent delete on another node does not remove it.
+    /// Adds `object` to the values of `key` in a bag, a table in which a key has any number of
+    /// distinct values (*objects*). Equal objects are stored once. Adding an object that already
+    /// exists is still a write, so that a concurrent delete on another node does not remove it.
     ///
-    /// If the policy names a secondary key (`last_version(FIELD,per=FIELD)`), objects that agree in
-    /// that field are versions of one object, and the bag keeps one of them. If one writer had seen
-    /// the other's version, the later write stays. If the writes were concurrent, the greater
-    /// version stays.
+    /// With the policy `last_version(FIELD,per=FIELD)`, the field after `per=` is the *secondary
+    /// key*. Objects that agree in that field are versions of one object, and the bag keeps only
+    /// one of them. If one writer had seen the other's object, the later write stays. If the writes
+    /// were concurrent, the object with the greater value in the first `FIELD` stays.
     ///
     /// # Errors
     ///
@@ -77,8 +78,9 @@ impl RawTable {
         self.put_strings(composites.iter().map(|composite| (&composite[..], None)), None)
     }
 
-    /// Calls `visit` with every object of a key of a bag, in the order of their bytes or of their
-    /// secondary key. It takes no lock. Does nothing if the table is not a bag.
+    /// Calls `visit` with every value (*object*) that `key` has in a bag. The objects come in the
+    /// order of their bytes, or of their [secondary key](RawTable::has_secondary_key) if the bag
+    /// has one. It takes no lock. Does nothing if the table is not a bag.
     pub fn for_objects(&self, key: &[u8], mut visit: impl FnMut(&[u8])) {
         let has_secondary_key = self.has_secondary_key();
         self.walk_key(key, |composite, value| {
@@ -96,7 +98,8 @@ impl RawTable {
         composite.len() + value.len()
     }
 
-    /// Returns the number of visible objects under the key of a bag.
+    /// Returns the number of values (*objects*) that `key` has in a bag, without expired or hidden
+    /// ones.
     #[inline]
     pub fn count_objects(&self, key: &[u8]) -> usize {
         let bag = tombolo_data::Records::bag(self.records(), &mut |_| true);
@@ -111,14 +114,15 @@ impl RawTable {
         self.read(&composite, |record| record.filter(|record| record.value == value)?.expires)
     }
 
-    /// Returns true if the policy names a secondary key. Objects are then identified by that field,
-    /// and not by all their bytes.
+    /// Returns true if the table is a bag whose conflict policy names a *secondary key*: a field
+    /// that identifies each object, such as a device id. A key then has at most one object for each
+    /// value of that field. Otherwise objects are identified by all their bytes.
     #[inline]
     pub fn has_secondary_key(&self) -> bool {
         self.conflict_resolver().objects.0.is_some()
     }
 
-    /// Returns the objects of a key of a bag.
+    /// Returns all values (*objects*) that `key` has in a bag.
     pub fn objects(&self, key: &[u8]) -> Vec<Vec<u8>> {
         let mut objects = Vec::new();
         self.for_objects(key, |object| objects.push(object.to_vec()));
@@ -148,12 +152,14 @@ impl RawTable {
         Some((key, if self.has_secondary_key() { record.value } else { identity }))
     }
 
-    /// Returns the record that stores an object: its composite key and its value.
+    /// Returns the stored key and value of the record for one object of a bag. The stored key is a
+    /// *composite key*: `key`, followed by the object or by the field that identifies it.
     pub fn record_of_object<'o>(&self, key: &[u8], object: &'o [u8]) -> (Vec<u8>, &'o [u8]) {
         self.conflict_resolver().objects.record_of(key, object)
     }
 
-    /// Returns the composite keys of all objects of a key, in order.
+    /// Returns the keys under which the store keeps the objects of `key`, one for each object, in
+    /// order.
     pub(crate) fn composites(&self, key: &[u8]) -> Vec<Vec<u8>> {
         let mut composites = Vec::new();
         self.walk_key(key, |composite, _| {
@@ -163,8 +169,8 @@ impl RawTable {
         composites
     }
 
-    /// Calls `visit` with the composite key and the value of each object of a key, until `visit`
-    /// returns `Break`.
+    /// Calls `visit` with the stored key and value of each record that contains an object of `key`,
+    /// until `visit` returns `Break`.
     fn walk_key(&self, key: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
         if self.kind() != Kind::Bag {
             return;

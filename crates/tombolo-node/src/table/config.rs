@@ -4,8 +4,9 @@
 //! [`LiveConfig`] keeps each setting in an [`ArcSwap`], which an alteration replaces under the
 //! lock. A reader without the lock may briefly see a mix of old and new settings.
 //!
-//! [`ResolutionPasses`] coordinates the background passes that apply the configured conflict
-//! policy.
+//! [`ResolutionPasses`] coordinates the background *passes* that apply the conflict policy to keys
+//! with concurrent values. Some policies call a *conflict function*, which is the application's own
+//! code for merging such values. The write that stores the result is a *resolution*.
 
 use super::backend::TableBackend;
 use crate::acknowledgement::Receipt;
@@ -22,15 +23,16 @@ use tombolo_core::{
 use tombolo_data::TableRules;
 use tombolo_store::Reader;
 
-/// The suffix that a table's name gets while a strict table has taken the name. Clients cannot
-/// create a name with this suffix.
+/// The suffix that is added to a table's name while a strict table has the same name: `orders` then
+/// appears as `orders~shadowed`. Clients cannot create a name with this suffix.
 const SHADOWED_SUFFIX: &str = "~shadowed";
 
 /// Maximum number of concurrent conflict resolution passes for one table. Each occupies a thread.
 const MAX_CONCURRENT_PASSES: usize = 8;
 
-/// Number of passes for which a node waits for each node of a lower rank to write a resolution. It
-/// amounts to about two seconds.
+/// Number of conflict resolution passes, about two seconds, that a node waits for each node that
+/// precedes it as the writer of resolutions. For example, the node of rank 2 has two nodes before
+/// it, and writes only after 80 passes. See [`ResolutionPasses`].
 const PASSES_PER_RANK: usize = 40;
 
 /// The names of a table, and the facts about it that never change.
@@ -41,7 +43,8 @@ const PASSES_PER_RANK: usize = 40;
 pub(crate) struct TableIdentity {
     me: Incarnation,
     id: TableId,
-    /// The original name, followed by [`SHADOWED_SUFFIX`]. Both names are slices of this string.
+    /// The original name followed by [`SHADOWED_SUFFIX`], such as `orders~shadowed`. The original
+    /// name is a slice of this string, so it needs no field of its own.
     shadowed_name: String,
     is_shadowed: AtomicBool,
     /// Number of times that a table of this name was dropped before.
@@ -119,7 +122,8 @@ impl TableIdentity {
 /// The current configuration of a table, and the values that are derived from it. Readers take no
 /// lock.
 ///
-/// Invariant: no alteration changes the table's kind or its back end.
+/// Invariant: a change of the configuration never changes the table's [`Kind`], and never makes a
+/// table strict or non-strict.
 pub(crate) struct LiveConfig {
     config: ArcSwap<TableConfig>,
     history: ArcSwap<ConfigHistory>,
@@ -170,7 +174,8 @@ impl LiveConfig {
         self.history.store(Arc::new(history));
     }
 
-    /// Sets the offset of the table's time. The caller holds the table's lock.
+    /// Sets how far a strict table's time, which comes from the Raft log, is ahead of the cluster's
+    /// wall-clock time. The caller holds the table's lock.
     #[cfg(feature = "strict")]
     pub(crate) fn set_clock_offset(&self, clock_offset: crate::clock::ClockOffset) {
         self.rules.store(Arc::new(TableRules { clock_offset, ..self.rules() }));
@@ -199,8 +204,9 @@ impl LiveConfig {
     }
 }
 
-/// Tells the store which of several concurrent values readers see, and whether to track the use of
-/// keys for eviction. Returns the conflict resolver that it has installed.
+/// Configures the store for `config`. Installs a conflict resolver, which chooses the value that
+/// readers see if a key has siblings, and returns that resolver. Also turns the tracking of key
+/// usage on if the eviction policy needs it.
 fn configure_records(
     name: &str,
     config: &TableConfig,
@@ -218,7 +224,8 @@ pub(crate) fn rules(config: &TableConfig) -> TableRules {
     TableRules { has_function: has_function(&config.policy), ..TableRules::of(config) }
 }
 
-/// Whether any node can run the conflict function that a table's policy names.
+/// Whether any node has the table's conflict function. A policy such as `resolve(NAME)` only names
+/// the function, and the application must register its code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum FunctionState {
     /// A node has the function, or the policy needs none.
@@ -227,27 +234,31 @@ pub(crate) enum FunctionState {
     /// No node has had the function since this monotonic time. The application may be about to
     /// register it, so there is no alarm yet.
     AwaitedSince(Millis),
-    /// The function has been absent for so long that the alarm is raised.
+    /// No node has had the function for so long that the node's status shows an alarm.
     Missing,
 }
 
 /// Coordinates the conflict resolution passes of one table (rule "Siblings").
 ///
-/// A *pass* applies the conflict policy to keys with concurrent values. Every node runs passes, but
-/// only one should write the resolutions, because the resolutions of two nodes would conflict
-/// again. The nodes are ranked, and the node of rank 0 normally writes. That node may lack the
-/// application's conflict function, so a node of a higher rank steps in if nobody has written for a
-/// while.
+/// A *pass* applies the conflict policy to keys with concurrent values. Its result for a key is a
+/// *resolution*, a write that replaces those values. Every node runs passes, but only one should
+/// write the resolutions, because the resolutions of two nodes would conflict again.
+///
+/// A node's *rank* is the number of its peers with a lower id, and the node of rank 0 normally
+/// writes. That node may lack the application's conflict function, so a node of a higher rank steps
+/// in if nobody has written for a while.
 #[derive(Default)]
 pub(crate) struct ResolutionPasses {
     /// The number of passes in progress.
     ///
     /// Invariant: `running <= MAX_CONCURRENT_PASSES`.
     running: AtomicUsize,
-    /// Measures how long this node has waited for the nodes of lower ranks to write. It counts this
-    /// node's passes that have found a resolution, and restarts when a peer writes a resolution.
+    /// How long this node has left the writing of resolutions to the nodes with lower ids. It
+    /// counts the passes in which this node found a resolution, and is reset when a peer writes
+    /// one.
     passes_waited: AtomicUsize,
-    /// Only the engine's periodic check for missing conflict functions writes this.
+    /// Whether any node has the conflict function that the policy names. Only a periodic check in
+    /// the engine changes this.
     function: Mutex<FunctionState>,
 }
 
@@ -267,8 +278,9 @@ impl ResolutionPasses {
 
     /// Tries to start a pass. After `true`, the caller must call [`ResolutionPasses::finish`].
     ///
-    /// Returns `false` if a pass is running, because both would resolve the same keys. Up to
-    /// `hung_calls` passes are ignored, so that a hung conflict function cannot block other keys.
+    /// Returns `false` if a pass is running, because both would resolve the same keys. But
+    /// `hung_calls` passes are stuck in the application's conflict function, and do not count as
+    /// running. Otherwise one hung call would block the resolution of all other keys.
     pub(crate) fn try_start(&self, hung_calls: usize) -> bool {
         let one_more = |running| {
             (running <= hung_calls && running < MAX_CONCURRENT_PASSES).then_some(running + 1)
@@ -283,13 +295,15 @@ impl ResolutionPasses {
         debug_assert!(running > 0, "only a pass that has started can finish");
     }
 
-    /// Records that a peer has written a resolution, which restarts this node's wait.
+    /// Records that a peer has written a resolution. This node then need not take over that job,
+    /// and starts its wait again: see [`ResolutionPasses::has_waited_for_rank`].
     pub(crate) fn yield_to_peer(&self) {
         self.passes_waited.store(0, Relaxed);
     }
 
-    /// Returns true if this node has waited long enough for the `rank` nodes before it, and may
-    /// write resolutions itself.
+    /// Returns true if this node may take over the writing of resolutions. `rank` is the number of
+    /// nodes that have precedence for that job. Each of them gets [`PASSES_PER_RANK`] passes to
+    /// write one.
     pub(crate) fn has_waited_for_rank(&self, rank: usize) -> bool {
         self.passes_waited.load(Relaxed) >= rank * PASSES_PER_RANK
     }

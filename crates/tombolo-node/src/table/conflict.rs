@@ -11,6 +11,8 @@
 //!
 //! Undoing and resolving are ordinary writes, which replace the values that this node sees. The
 //! automatic resolution is in `registry/maintenance.rs`.
+//!
+//! An unresolved key raises an *alarm*, which the node's status shows until the key is resolved.
 
 use super::RawTable;
 use super::write::WriteRequest;
@@ -32,7 +34,7 @@ const MAX_UNRESOLVED_LIST_BYTES: usize = 16 << 20;
 /// How [`RawTable::resolve`] resolves a key that has a conflict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Choice<'a> {
-    /// Keep the sibling with this dot; see [`KeyVersion::dot`].
+    /// Keep the one of the concurrent values whose write has this id; see [`KeyVersion::dot`].
     Take(&'a str),
     /// Write this value. It gets the latest expiry of the values that it replaces, or none if one
     /// of them has none.
@@ -42,8 +44,9 @@ pub enum Choice<'a> {
 }
 
 /// An error from `Table::resolve` or `Table::undo`.
-/// Nothing was changed, unless it contains a [`WriteError`] for which [`WriteError::is_undone`] is
-/// false.
+///
+/// Nothing was changed, with one exception: after [`ResolveError::Write`], the write may have taken
+/// effect unless [`WriteError::is_undone`] returns true.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ResolveError {
@@ -84,7 +87,8 @@ pub enum ResolveError {
     /// The key does not exist.
     #[error("key {0:?} does not exist, so there is no conflict to resolve; nothing was changed")]
     Nothing(String),
-    /// The write has a TTL or a lease. These cannot be set while resolving a conflict.
+    /// The caller has asked for a TTL or a client lease. Neither can be set while resolving a
+    /// conflict.
     #[error(
         "a resolution keeps the expiry and the owner of its values; change them with a separate \
          write"
@@ -156,8 +160,8 @@ impl RawTable {
         all
     }
 
-    /// Returns the visible values of a key, newest last. There are several if they were written
-    /// concurrently.
+    /// Returns the current values of a key, newest last, without expired or hidden ones. There are
+    /// several if they were written concurrently.
     pub fn siblings(&self, key: &[u8]) -> Vec<KeyVersion> {
         let formatter = self.formatter();
         let entries = self.with_core(|core| core.visible(key, self.now()));
@@ -169,11 +173,14 @@ impl RawTable {
         self.with_core(|core| conflict_log_status(core))
     }
 
-    /// Resolves a key with an ordinary write. The write replaces all values of the key that this
-    /// node sees, and clears the key's alarm on every node. A sibling that is kept keeps its owner;
-    /// see [`OwnerDown`](crate::OwnerDown).
+    /// Resolves the conflict of a key with an ordinary write. The write replaces all values of the
+    /// key that this node sees, so every node stops reporting the key as unresolved.
     ///
-    /// `seen` makes the write conditional. It lists the [dots](KeyEvent::dot) of the siblings on
+    /// With [`Choice::Take`], the chosen value still belongs to the node that wrote it. That
+    /// matters in a table that hides the values of nodes that are down: see
+    /// [`OwnerDown`](crate::OwnerDown).
+    ///
+    /// `seen` makes the write conditional. It lists the [dots](KeyVersion::dot) of the siblings on
     /// which the caller has based its choice, and the leader writes only if the key still has
     /// exactly those. So if two operators resolve a key at once, only one succeeds.
     ///
@@ -203,8 +210,9 @@ impl RawTable {
         };
         let order = if seen.is_some() { Order::Leader } else { Order::Table };
         if seen.is_some() && check().is_err() {
-            // The caller may have read the siblings on a node that is ahead of this one. A read
-            // through the leader brings this node up to date before the check fails for good.
+            // The caller may have read the siblings on a node that is ahead of this one. So repeat
+            // the check in a transaction that the leader validates, which brings this node up to
+            // date. Fail only if the siblings still differ then.
             let read = |at: &mut Transaction<'_>| {
                 stored::depend_on(at, key);
                 check()
@@ -214,8 +222,8 @@ impl RawTable {
         let siblings = self.peek_core(|core| core.visible(key, self.now()));
         let (value, chosen) = match choice {
             Choice::Value(value) => {
-                // In a bag, the key of a record identifies its object, so another value would not
-                // match the key.
+                // In a bag, a record's stored key is derived from its value. A new value would not
+                // match that stored key.
                 self.must_not_be_bag()?;
                 self.check_encoding(key, value)?;
                 (Some(value), None)
@@ -237,8 +245,9 @@ impl RawTable {
     }
 
     /// Writes `value` to `record`, or deletes the record, provided that `check` passes inside the
-    /// transaction. If the value is a copy of the version `original`, it keeps that version's
-    /// expiry and owner.
+    /// transaction. `original` is the existing version from which `value` was taken, if any. The
+    /// new version then keeps its expiry time, and its owner: the node or client lease that the
+    /// value belongs to.
     async fn rewrite(
         &self,
         record: &[u8],
@@ -255,8 +264,9 @@ impl RawTable {
                 common_expiry(&replaced.iter().map(|kept| kept.entry()).collect::<Vec<_>>())
             }
         };
-        // The copy keeps the original's owner (rule "Hidden owners"). Otherwise it would be hidden
-        // whenever this node is down.
+        // A table can hide values while their owner is down (rule "Hidden owners"). So the
+        // rewritten value keeps the owner of `original`. Otherwise it would belong to this node,
+        // and disappear whenever this node is down.
         let owner = original.and_then(|entry| self.peek_core(|core| core.owner_of_copy(entry)));
         let write = |transaction: &mut Transaction<'_>| {
             stored::rewrite(transaction, record, value, expires, owner)
@@ -287,7 +297,8 @@ impl RawTable {
             return Err(ResolveError::NothingDecided(self.key_text(&conflict.key)));
         }
         let key = &conflict.key;
-        // Only the values that the merge itself left may be replaced.
+        // Undo only if the key still has exactly the value that the merge kept, or none if the
+        // merge deleted the key. Otherwise the undo would overwrite a newer write.
         let is_unchanged = || {
             let current = self.records().siblings(key, self.now());
             let kept = conflict.kept.iter().map(|entry| entry.dot);
@@ -314,8 +325,8 @@ impl RawTable {
         formatter: &VersionFormatter<'_>,
     ) -> Conflict {
         Conflict {
-            // Ids derive from dots, and every table counts its dots from 1. The table's id
-            // makes them unique on the node.
+            // A conflict's id is derived from dots, and each table counts its dots from 1, so two
+            // tables can have the same id. Mixing in the table's id makes it unique on the node.
             id: format!("{:016x}", conflict.id ^ self.id().0),
             at: moment(conflict.at),
             table: self.name().to_owned(),
@@ -333,8 +344,9 @@ impl RawTable {
         }
     }
 
-    /// Returns a stored key as readable text. For a record of a bag, the text includes the object
-    /// or its secondary key. For a record of a collection, it includes the name of the element.
+    /// Returns a stored key as readable text. In a bag, where a key has several values, the text
+    /// includes the value, or the field by which the bag identifies it. For a record of a
+    /// collection, it includes the name of the element.
     pub fn key_text(&self, key: &[u8]) -> String {
         let subject = Subject::of(key);
         if let Some(StreamRecord::Entry(id)) = subject.stream_record() {
@@ -349,8 +361,8 @@ impl RawTable {
         }
         match tombolo_data::encoding::composite::decode(key).filter(|_| self.kind() == Kind::Bag) {
             Some((key, identity)) if self.has_secondary_key() => {
-                // An object that lacks the secondary key's field is identified by a 0 byte followed
-                // by its own bytes.
+                // This bag identifies each value by one of its fields, the secondary key. For a
+                // value without that field, `identity` is a 0 byte followed by the entire value.
                 let value = || self.show_value(identity.get(1..).unwrap_or_default(), usize::MAX);
                 let secondary_key = Scalar::show_bytes(identity).unwrap_or_else(value);
                 format!("{} {secondary_key}", self.show_key(&key))
@@ -378,9 +390,11 @@ pub(crate) fn conflict_log_status<S: tombolo_core::Store>(
     }
 }
 
-/// Returns false for conflicts that would only confuse an operator, because no data was lost. That
-/// is the case if two sides gave an element the same value and only its position differs, or if the
-/// record is the bookkeeping of a stream, such as the position of a consumer group.
+/// Returns false for a conflict that lost none of the user's data, and would only confuse an
+/// operator. There are two such cases:
+///
+/// - Two sides gave an element the same value, and only its position in the collection differs.
+/// - The record is the bookkeeping of a stream, such as the position of a consumer group.
 fn has_lost_data(conflict: &CoreConflict) -> bool {
     let subject = Subject::of(&conflict.key);
     if subject.stream_record().is_some_and(|part| !matches!(part, StreamRecord::Entry(_))) {

@@ -33,8 +33,9 @@ impl EvictableTables {
         first.inspect(|table| table.with_writer(|writer| writer.evict(bytes))).is_some()
     }
 
-    /// Evicts the keys that a write to another table has chosen. A table that stays locked for too
-    /// long is skipped, because this thread itself may hold that lock.
+    /// Evicts the keys that a write has chosen in other tables than its own, to free memory. If
+    /// such a table stays locked for too long, its keys are skipped. Waiting could deadlock,
+    /// because this thread itself may hold that lock.
     #[cold]
     pub(crate) fn evict_displaced(&self, displaced: Vec<(TableId, Victim)>) {
         let mut victims: BTreeMap<TableId, Vec<Victim>> = BTreeMap::new();

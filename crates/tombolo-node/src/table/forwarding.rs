@@ -1,8 +1,9 @@
 //! The requests to a table's leader that this node has not sent yet.
 //!
-//! If many tasks on a follower forward writes at once, their operations share requests. A
-//! [`SharedRequest`] collects the operations of several calls until it is sent, and each call is
-//! one *part* of it. This file has the state that the calls and the sending task share.
+//! If many tasks on a follower forward writes at once, their operations share requests. A *call* is
+//! one task's invocation of a write method. A [`SharedRequest`] collects the operations of several
+//! calls until it is sent, and each call is one *part* of it. This file has the state that the
+//! calls and the sending task share. A request is *frozen* once it is encoded for sending.
 //! `engine/forwarding.rs` explains the mechanism, and drives that state through these steps:
 //!
 //! ```text
@@ -35,7 +36,8 @@ pub(crate) enum UnsentRequest {
     Single(Arc<Mutex<SingleRequest>>),
 }
 
-/// The request of a single call. Whichever task first gets the node machine's lock sends it.
+/// A request that belongs to one call alone. Sending it needs the node machine's lock, and
+/// whichever task first gets that lock sends it, even if that is the task of another call.
 #[derive(Default)]
 pub(crate) enum SingleRequest {
     Unsent {
@@ -44,7 +46,7 @@ pub(crate) enum SingleRequest {
         timeout: Duration,
     },
     Sent(Caller<Option<Incarnation>>),
-    /// The call has cancelled the request, or the node has stopped.
+    /// The caller has cancelled the request, or the node has stopped.
     #[default]
     Gone,
 }
@@ -59,7 +61,8 @@ pub(crate) struct SharedRequest {
     id: OnceLock<RequestId>,
     /// The reply, with the name of the leader if the reply is [`Reply::Uncertain`].
     reply: OnceLock<(Reply, Option<String>)>,
-    /// Notified when the last call of a frozen request is cancelled.
+    /// Notified when the request is already encoded for sending, and all of its calls have been
+    /// cancelled, so that nobody waits for the reply.
     abandoned: Notify,
 }
 
@@ -68,7 +71,8 @@ struct SharedContent {
     call: SharedCall,
     /// True once the call was encoded, so that a change of `call` no longer reaches the leader.
     is_frozen: bool,
-    /// The wakers of the calls that wait for the reply, each with the index of its part.
+    /// The wakers of the calls that wait for the reply, each with the call's index within the
+    /// request.
     wakers: Vec<(usize, Waker)>,
 }
 
@@ -136,7 +140,7 @@ impl UnsentRequests {
 
 impl SharedRequest {
     /// Encodes the request for sending, after which changes no longer reach the leader. Returns
-    /// `None` if all its parts were cancelled.
+    /// `None` if all calls in the request were cancelled.
     pub(crate) fn freeze(&self, pressure: MemoryPressure) -> Option<Arc<[u8]>> {
         let SharedContent { call, is_frozen, .. } = &mut *self.content.lock();
         *is_frozen = true;
@@ -161,8 +165,8 @@ impl SharedRequest {
         }
     }
 
-    /// Returns the reply if it has arrived. Otherwise registers the waker of the call with the part
-    /// `index`.
+    /// Returns the reply if it has arrived. Otherwise registers the waker of the call that has the
+    /// position `index` in this request.
     pub(crate) fn poll_reply(
         &self,
         index: usize,
@@ -179,9 +183,11 @@ impl SharedRequest {
         self.reply.get().map_or(Poll::Pending, Poll::Ready)
     }
 
-    /// Cancels the part of a call whose future was dropped, unless the reply has arrived. Returns
-    /// true if the request was already frozen. The caller must then also cancel the part in the
-    /// encoded request, which may be at the leader by now.
+    /// Removes the operations of the call at `index` from the request, because that call's future
+    /// was dropped. Does nothing if the reply has arrived.
+    ///
+    /// Returns true if the request was already encoded for sending. The caller must then also
+    /// cancel these operations in the encoded request, which may be at the leader by now.
     pub(crate) fn cancel_part(&self, index: usize) -> bool {
         if self.reply.get().is_some() {
             return false;
@@ -198,7 +204,8 @@ impl SharedRequest {
         is_frozen
     }
 
-    /// Resolves once all calls of the frozen request have been cancelled.
+    /// Resolves once the request is encoded for sending, and all of its calls have been cancelled
+    /// since.
     pub(crate) async fn abandoned(&self) {
         self.abandoned.notified().await;
     }
@@ -208,7 +215,8 @@ impl SharedRequest {
 /// a request. It must go on to `Callers::wait`, or call `Callers::leave`.
 pub(crate) struct Caller<N> {
     pub(crate) id: RequestId,
-    /// Receives the reply, and a detail `N` from the sequencer's back end.
+    /// Receives the reply, together with extra information `N`. For a strict table that is the
+    /// index in the Raft log. For other tables it is the leader that may have executed the request.
     pub(crate) reply: oneshot::Receiver<(Reply, N)>,
     /// The number of waiting callers when this one registered, including itself.
     pub(crate) waiting_callers: usize,

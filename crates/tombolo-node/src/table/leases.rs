@@ -1,5 +1,8 @@
 //! Lists and revokes the client leases of a table, whichever user has taken them.
 //!
+//! As in etcd, a client is *granted* a lease, keeps renewing it, and writes records with it. Those
+//! records disappear when the lease times out or is *revoked*.
+//!
 //! The server offers this to operators, and uses it to end the leases of a deleted user. Listings
 //! come from the table's lease index, so a page costs time in proportion to its length. A listing
 //! holds the table's lock, so request about a thousand leases at a time. See rule "Client leases".
@@ -15,7 +18,7 @@ use tombolo_data::{Order, Transaction};
 /// A lease that was granted, and has been neither revoked nor removed after its timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GrantedLease {
-    /// The id that the grant has returned.
+    /// The id that the client received when it was granted the lease.
     pub id: LeaseId,
     /// The numeric id of the user that has taken the lease. It is 0 for leases taken through the
     /// Rust API.

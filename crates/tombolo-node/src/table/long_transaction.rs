@@ -4,10 +4,12 @@
 //! a transaction runs on its own thread with a [`Meter`], which calls the [`TransactionSupervisor`]
 //! at intervals. The supervisor charges the thread's allocations to the node's memory budget for
 //! clients, and halts the transaction if the budget is used up. Each call also counts as progress
-//! in [`JobProgress`], which the sequencer polls to detect a hung job.
+//! in [`JobProgress`], which the leader's queue (`leader/mod.rs`) polls to detect a request, or
+//! *job*, that hangs.
 //!
-//! Removing data needs temporary memory too. That part is borrowed from the node instead of being
-//! charged to the client, so that a user can still delete data when memory is short.
+//! Removing data needs temporary memory too, and a user must still be able to delete data when
+//! memory is short. So the memory for a *removal* is not charged to the client. It is a [`Loan`]
+//! instead, which may exceed the node's limit for a short time.
 
 use crate::memory::{Account, Loan, Memory};
 use parking_lot::Mutex;
@@ -19,11 +21,12 @@ use tombolo_data::{Meter, Supervisor};
 use tombolo_io::task;
 use tombolo_store::allocated_by_thread;
 
-/// Maximum number of milliseconds for which a transaction waits until disconnected clients have
-/// freed their memory.
+/// If the memory budget for clients is exceeded, the node disconnects its largest clients. A
+/// transaction waits at most this many milliseconds for them to free their memory.
 const MAX_MEMORY_WAIT_MILLIS: usize = 200;
 
-/// The progress of a long job, shared between the job's thread and the task that watches it.
+/// The progress of a long request on the leader, such as a script. The thread that runs this *job*
+/// shares it with the task that checks whether the job hangs.
 #[derive(Default)]
 pub(crate) struct JobProgress {
     /// True if the job has made progress since the last poll.
@@ -56,7 +59,9 @@ impl JobProgress {
     }
 }
 
-/// Returns the meter for a long transaction that this thread is about to run.
+/// Returns the [`Meter`] for a long transaction that this thread is about to run. The meter halts
+/// the transaction if it uses too much memory or is cancelled, and reports to `progress` that it is
+/// still working.
 pub(crate) fn supervised_meter(memory: &Arc<Memory>, progress: Option<&Arc<JobProgress>>) -> Meter {
     Meter::new(Some(Box::new(TransactionSupervisor {
         memory: Arc::clone(memory),
@@ -91,10 +96,12 @@ impl TransactionSupervisor {
         allocated_by_thread().wrapping_sub(self.before).cast_signed().max(0) as usize
     }
 
-    /// Borrows the memory that serves to remove data, if the node can lend it. `ahead` is the
-    /// number of bytes that the transaction is about to allocate.
+    /// Covers the memory that the transaction uses for deleting data with a [`Loan`], so that this
+    /// memory is not charged to the client. `ahead` is the number of bytes that the transaction is
+    /// about to allocate.
     ///
-    /// Returns what remains to be charged to the account, of the allocated bytes and of `ahead`.
+    /// Returns the bytes that the client must still be charged for, as a pair: bytes already
+    /// allocated, and bytes of `ahead`. If the node refuses the loan, these are the full amounts.
     fn borrow(&self, ahead: usize) -> (usize, usize) {
         let allocated = self.allocated();
         let mut removals = self.removals.lock();
@@ -145,7 +152,9 @@ impl Supervisor for TransactionSupervisor {
     }
 }
 
-/// The part of a transaction's memory that serves to remove data, in bytes.
+/// The bytes that a transaction has allocated in order to delete data. A *removal* is the period
+/// between `begin_removal` and `end_removal`. Its memory is not charged to the client, so that
+/// deletes work even when memory is full.
 struct RemovalMemory {
     /// The memory that finished removals still use.
     ended: usize,

@@ -6,9 +6,19 @@
 //! so that readers do not need it. This file has the type, its life cycle and the access to its
 //! lock. The other files add one topic each. Begin with `write.rs`, the write path, and `read.rs`.
 //!
-//! These files use three terms. The *core table* is the state machine [`Table`] inside the lock.
-//! The *node machine* is the state machine `tombolo_core::Node`, which the engine drives under
-//! another lock. The *feed* is the core table's buffer of recent changes, from which watches read.
+//! # Terms
+//!
+//! - The *core table* is the state machine [`Table`] inside the lock.
+//! - The *node machine* is the state machine `tombolo_core::Node`, which the engine drives under
+//!   another lock.
+//! - The *feed* is the core table's buffer of recent changes, from which watches read.
+//! - A table is *closed* to writes until it has its initial data, and *open* afterwards.
+//! - A peer is *attached* to a table while it gets the stream of this node's ops for that table.
+//! - A *bag* is a table in which each key has several values, called *objects*: see `bag.rs`.
+//! - A *conflict function* is the application's own code that merges concurrent values of a key.
+//! - The *cluster time* is the wall-clock time on which most nodes agree. The *table's time*
+//!   decides when keys expire. It is the cluster time, except in a strict table, where it is the
+//!   time of the last applied Raft log entry.
 //!
 //! # Who keeps whom alive
 //!
@@ -23,8 +33,10 @@
 //! | with a non-owning `Handle` | [`RawTable::lend`] | no | hooks, and tasks that submit writes |
 //! | without a node | [`RawTable::without_node`] | no | the engine, watches |
 //!
-//! The non-owning `Handle` of a clean-up hook also carries a [`CleanupGuard`], which restricts its
-//! writes.
+//! A *hook* is a callback of the application, for example one that deletes the sessions of a node
+//! that went down. The `Handle` of such a clean-up hook also carries a [`CleanupGuard`], which
+//! keeps the hook from changing records that the node has written since. The handle is then
+//! *guarded*.
 //!
 //! Invariant: the engine stores only handles without a node, and the application gets only handles
 //! with one. A handle without a node can read, and can commit on this node. It must not be used for
@@ -91,22 +103,25 @@ use tombolo_store::{ConcurrentStore, CowSnapshot, Reader, SnapshotUnit};
 use watch::hub::WatchHub;
 use work_lists::WorkLists;
 
-/// Number of times that a transaction runs without the table's lock before it takes the lock, so
-/// that a busy key cannot starve the transaction.
+/// Number of times that a transaction is tried without the table's lock. An attempt fails if
+/// another writer changes a key that it has read. The next attempt after these takes the lock, so
+/// that the transaction finishes even if its keys change all the time.
 const OPTIMISTIC_RUNS: usize = 4;
 
-/// Bytes of overwritten records that a copy-on-write snapshot may keep alive, even if the table is
-/// small.
+/// A copy-on-write snapshot keeps the old versions of records that are overwritten while the
+/// snapshot is read. They may take a quarter of the table's size, or this many bytes if that is
+/// more. The node's memory limit can lower the result: see [`snapshot_budget`].
 const SMALL_TABLE_SNAPSHOT_BUDGET: usize = 64 << 20;
 
-/// Bytes that a copy-on-write snapshot may keep alive, however low the node's memory limit is.
+/// Bytes of overwritten records that a copy-on-write snapshot may always keep in memory, however
+/// low the node's memory limit is. See [`snapshot_budget`].
 const MIN_SNAPSHOT_BUDGET: usize = 16 << 20;
 
 /// The resources of a node that all its tables share.
 #[derive(Clone)]
 pub(crate) struct NodeResources {
     pub(crate) mesh: Arc<Mesh>,
-    /// The conflict functions that the application has registered.
+    /// The functions that the application has registered to merge concurrent values of a key.
     pub(crate) functions: Arc<Functions>,
     pub(crate) memory: Arc<Memory>,
     pub(crate) evictable_tables: Arc<EvictableTables>,
@@ -145,7 +160,8 @@ impl NodeResources {
 #[derive(Clone)]
 pub struct RawTable {
     state: Arc<TableState>,
-    /// The node of the table. `None` in the handles that the node's engine stores.
+    /// The node that the table belongs to. `None` in the handles that the node's engine stores,
+    /// because the engine would otherwise keep itself alive.
     node: Option<Arc<Handle>>,
 }
 
@@ -168,14 +184,15 @@ struct TableState {
     acks: AckTracker,
     access: WriteAccess,
     unsent_requests: UnsentRequests,
-    /// The shapes of the key type and the value type with which this process first opened the
-    /// table.
+    /// What kind of Rust type (number, text, list and so on) the key and the value had when the
+    /// typed API first opened the table in this process. The key comes first.
     shapes: [OnceLock<Shape>; 2],
 }
 
 /// Creating a table, and handles to it.
 impl RawTable {
-    /// Creates a table that is still closed for writes, and returns a handle without a node.
+    /// Creates a table that accepts no writes until [`RawTable::open`]. The returned handle does
+    /// not refer to the node; [`RawTable::with_node`] makes one that does.
     pub(crate) fn new(
         new: NewTable<'_>,
         table: Table<ConcurrentStore>,
@@ -211,7 +228,9 @@ impl RawTable {
         RawTable { state: Arc::clone(&self.state), node: Some(node) }
     }
 
-    /// Returns a handle to the same table that has no guard, and does not keep the node running.
+    /// Returns a handle to the same table that does not keep the node running, for use in
+    /// background tasks. The new handle is never [guarded](RawTable::is_guarded), even if this one
+    /// is.
     #[inline]
     pub fn lend(&self) -> RawTable {
         self.with_node(self.node().non_owning(None))
@@ -222,7 +241,8 @@ impl RawTable {
         RawTable { state: Arc::clone(&self.state), node: None }
     }
 
-    /// Returns a handle without a node, unless the table has been freed.
+    /// Turns a weak reference into a handle that does not refer to the node. Returns `None` if the
+    /// table has been freed.
     fn upgrade(state: &Weak<TableState>) -> Option<RawTable> {
         Some(RawTable { state: state.upgrade()?, node: None })
     }
@@ -232,7 +252,8 @@ impl RawTable {
         Arc::ptr_eq(&self.state, &other.state)
     }
 
-    /// Returns the node of this handle. Panics for a handle without a node.
+    /// Returns the node that the table belongs to. Panics if this handle does not refer to the
+    /// node, like those from [`RawTable::without_node`].
     pub(crate) fn node(&self) -> &Handle {
         self.node.as_deref().expect("only handles with a node are used to reach the engine")
     }
@@ -241,8 +262,8 @@ impl RawTable {
         &self.node().engine
     }
 
-    /// Returns the back end that orders this table's requests through Raft, or `None` if the engine
-    /// orders them under a leader lease. Only a handle with a node can reach the back end.
+    /// Returns the node's Raft group if this is a strict table, and `None` for any other table. For
+    /// a strict table it panics if this handle does not refer to the node.
     #[inline]
     pub(crate) fn raft_backend(&self) -> Option<&Arc<Strict>> {
         match self.backend() {
@@ -251,8 +272,9 @@ impl RawTable {
         }
     }
 
-    /// Returns the guard that restricts this handle's writes. Only the handles of a hook that
-    /// cleans up after a node that is down have one.
+    /// Returns the guard that restricts this handle's writes, if there is one. When node C goes
+    /// down, the application's callback may delete C's records. The callback's handles have a
+    /// guard, which protects the records that C writes if it comes back meanwhile.
     #[inline]
     pub(crate) fn guard(&self) -> Option<&Arc<CleanupGuard>> {
         self.node.as_ref()?.guard.as_ref()
@@ -277,20 +299,25 @@ impl RawTable {
     }
 
     /// Returns true if this handle was opened through
-    /// [`NodeDownEvent::guarded`](crate::NodeDownEvent::guarded).
+    /// [`NodeDownEvent::guarded`](crate::NodeDownEvent::guarded). Such a handle serves to clean up
+    /// after a peer that went down, and cannot change the records that the peer has written since.
     pub fn is_guarded(&self) -> bool {
         self.guard().is_some()
     }
 
-    /// Registers a conflict function for this table under `name`, and clears the table's alarms, so
-    /// that its unresolved conflicts are tried again.
+    /// Registers, under `name`, a function that merges concurrent values of a key of this table.
+    ///
+    /// Conflicts may have stayed unresolved, and raised an alarm, because the function was missing.
+    /// This clears those alarms, so that the conflict policy is applied to their keys again.
     pub fn add_resolver(&self, name: &str, resolver: impl Resolver) {
         self.engine().tables().functions.add_resolver(name, Some(self.name()), Arc::new(resolver));
         self.with_core(|table| table.end_alarms());
     }
 
-    /// Registers, under `name`, the function that extracts the version from a value of this table.
-    /// Clears the table's alarms, as [`RawTable::add_resolver`] does.
+    /// Registers, under `name`, a function that extracts the application's version number from a
+    /// value of this table. A conflict policy can then choose among concurrent values by that
+    /// number. Like [`RawTable::add_resolver`], this makes the table retry its unresolved
+    /// conflicts.
     pub fn add_versioner(
         &self,
         name: &str,
@@ -324,8 +351,10 @@ impl RawTable {
         self.peek_core(|table| table.is_catching_up())
     }
 
-    /// Returns true if the table was dropped, or was replaced by another node's table before it
-    /// opened. This handle will never accept a write again.
+    /// Returns true if the table was dropped. This handle will never accept a write again.
+    ///
+    /// A table also counts as dropped if another node's table replaced it before it began to accept
+    /// writes.
     #[inline]
     pub fn is_dropped(&self) -> bool {
         self.state.access.is_dropped()
@@ -350,8 +379,8 @@ impl RawTable {
     /// A dropped call changes nothing.
     pub async fn writable(&self) -> Result<(), WriteError> {
         loop {
-            // Register for the notification first, so that an opening right after the check is not
-            // missed.
+            // Register for the notification first. Otherwise the table could become writable
+            // between the check and the wait, and this task would not be woken.
             let opened = self.access().changed();
             if self.is_writable() {
                 return Ok(());
@@ -371,7 +400,8 @@ impl RawTable {
         self.rules().has_collections
     }
 
-    /// Returns true if the table contains collections that its configuration hides.
+    /// Returns true if the table stores collections, such as hashes, although its configuration
+    /// does not allow any. Readers do not see those collections.
     ///
     /// `ALTER` refuses such a configuration, but cannot see beyond a network partition. For
     /// example, one side sets `owner_down=hide`, while the other side writes a hash to the table.
@@ -379,8 +409,9 @@ impl RawTable {
         if self.takes_collections() || self.records().collections().is_empty() {
             return false;
         }
-        // Could the table have collections without the settings that hide them? If not, its keys
-        // only happen to look like the records of a collection.
+        // Reset the three alterable settings that rule out collections. If the table still could
+        // not have any, it never had any, and its keys only happen to look like a collection's
+        // records.
         let policy = tombolo_core::Policy::Newest;
         let owner_down = tombolo_core::OwnerDown::Keep;
         let config = TableConfig { policy, owner_down, ttl: None, ..self.config() };
@@ -390,32 +421,36 @@ impl RawTable {
     /// Returns the time that is left until `expires`.
     #[inline]
     pub fn time_until(&self, expires: SystemTime) -> Duration {
-        // Use the later of both clocks. A strict table's time stands still while the table is idle,
-        // and may be ahead after the cluster time has jumped.
+        // Take the later of the table's time and the cluster time. They differ only in a strict
+        // table, whose time comes from its Raft log. That time stands still while the table is
+        // idle, and may be ahead after the cluster time has jumped.
         let of_table = self.clock_offset().to_cluster(self.now());
         let now = of_table.max(crate::clock::now());
         expires.duration_since(moment(now)).unwrap_or_default()
     }
 
-    /// Returns the protocol that commits the table's writes. Ask it for the guarantee that you
-    /// need.
+    /// Returns the protocol that commits the table's writes: Raft, or local commits that are
+    /// merged. Its methods say what the table guarantees, for example
+    /// [`TableBackend::is_linearizable`].
     #[inline]
     pub fn backend(&self) -> TableBackend {
         self.state.identity.backend()
     }
 
-    /// Returns true if the table has `consistency=strict`. This is for the back ends themselves,
-    /// and for settings that name strict tables. Other code uses [`RawTable::backend`].
+    /// Returns true if the table has `consistency=strict`. To test for a particular guarantee, such
+    /// as linearizability, use the methods of [`RawTable::backend`] instead. This method is for the
+    /// code that implements the consistency modes, and for settings that apply to strict tables.
     #[inline]
     pub fn is_strict(&self) -> bool {
         self.backend() == TableBackend::Raft
     }
 
-    /// Returns the number of stored records: keys that have a value, or objects of a bag. It takes
-    /// the table's lock.
+    /// Returns the number of stored records: keys that have a value. In a bag, where a key has
+    /// several values, each value counts. It takes the table's lock.
     ///
     /// The count includes records that readers do not see: expired records until they are freed
-    /// some seconds later, hidden records, and two internal records for each client lease.
+    /// some seconds later, records that are hidden because the node that owns them is down or their
+    /// client lease has ended, and two internal records for each client lease.
     /// [`RawTable::shown_len`] leaves out the last two kinds.
     pub fn len(&self) -> usize {
         self.with_core(|table| table.len())
@@ -437,14 +472,15 @@ impl RawTable {
         self.len() == 0
     }
 
-    /// Returns a checksum of the live records, which covers the dot, key, value and expiry of each.
-    /// If two nodes have applied the same writes and have the same fingerprint, their replicas are
-    /// equal.
+    /// Returns a checksum of the stored values. It includes the key, bytes and expiry time of each
+    /// value, and the id of the write that made it. If two nodes have applied the same writes and
+    /// have the same fingerprint, their replicas are equal.
     pub fn fingerprint(&self) -> u64 {
         self.with_core(|table| table.fingerprint())
     }
 
-    /// Returns the kind of the table: set, ordered set or bag.
+    /// Returns how the table stores its keys: unsorted (set), sorted (ordered set), or with several
+    /// values for each key (bag).
     #[inline]
     pub fn kind(&self) -> Kind {
         self.state.identity.kind()
@@ -456,7 +492,8 @@ impl RawTable {
     }
 
     /// Returns true if this node knows of a write to the table, even if all its records are gone
-    /// again. The result never changes back to false. Alterations are not writes.
+    /// again. The result never changes back to false. A change of the table's configuration does
+    /// not count as a write.
     pub fn was_written(&self) -> bool {
         // The first test takes no lock.
         self.records().bytes() > 0 || self.peek_core(|table| !table.seen().is_empty())
@@ -486,7 +523,8 @@ impl RawTable {
         }
     }
 
-    /// Returns [`WriteError::Kind`] unless each key of the table holds a bag of objects.
+    /// Fails with [`WriteError::Kind`] unless the table is a bag, in which a key has several
+    /// values.
     pub(crate) fn must_be_bag(&self) -> Result<(), WriteError> {
         let kind = self.kind();
         if kind == Kind::Bag { Ok(()) } else { Err(WriteError::Kind(kind)) }
@@ -502,7 +540,8 @@ impl RawTable {
 
 /// Accessors for the rest of this crate, and the table's clock.
 impl RawTable {
-    /// Returns the shapes of the key and value types that the table was first opened with.
+    /// Returns what kind of Rust type (number, text, list and so on) the key and the value had when
+    /// the typed API first opened the table in this process. Both cells are empty until then.
     #[inline]
     pub fn shapes(&self) -> &[OnceLock<Shape>; 2] {
         &self.state.shapes
@@ -524,7 +563,8 @@ impl RawTable {
     }
 
     /// Returns the name under which the table was created, and by which the node machine knows it.
-    /// It differs from [`RawTable::name`] while a strict table has taken that name.
+    /// It normally equals [`RawTable::name`]. But if a strict table is also called `orders`, then
+    /// `name` returns `orders~shadowed` for this table, and this method returns `orders`.
     pub(crate) fn original_name(&self) -> &str {
         self.state.identity.original_name()
     }
@@ -547,13 +587,14 @@ impl RawTable {
         }
     }
 
-    /// Returns the name by which nodes identify this table to each other. It includes the
-    /// generation, so that a new table differs from a dropped one of the same name.
+    /// Returns the name by which nodes identify this table to each other. It includes the number of
+    /// earlier tables of this name that were dropped, so that a new table differs from a dropped
+    /// one of the same name.
     pub(crate) fn full_name(&self) -> String {
         self.state.identity.full_name()
     }
 
-    /// Returns the receipt of a write of this node.
+    /// Returns the receipt, the public form of a dot, for this node's write number `seq`.
     #[inline]
     pub(crate) fn receipt(&self, seq: u64) -> Receipt {
         self.state.identity.receipt(seq)
@@ -584,15 +625,17 @@ impl RawTable {
         self.state.live_config.resolution_passes()
     }
 
-    /// Returns the time against which readers check expiries: the cluster time, or in a strict
-    /// table the time of its last log entry.
+    /// Returns the *table's time*, by which its keys expire. This is the cluster time, the
+    /// wall-clock time on which most nodes agree. A strict table uses the time of its last applied
+    /// Raft log entry instead.
     #[inline]
     pub(crate) fn now(&self) -> Millis {
         self.state.clock.log_time().unwrap_or_else(now)
     }
 
     /// Returns true if this process has just been suspended, so that TTL updates may still be
-    /// unread in its sockets. Expiries are deferred meanwhile.
+    /// unread in its sockets. Meanwhile the table neither frees expired keys nor reports them to
+    /// watchers.
     ///
     /// For example, node B freezes for ten seconds, while node A extends the TTL of `session`. When
     /// B wakes up, its old deadline has passed, but B must not announce that `session` has expired.
@@ -606,9 +649,12 @@ impl RawTable {
                 || self.state.clock.is_expiry_check_late(monotonic_now, pauses.longest_unnoticed()))
     }
 
-    /// Sets whether the table still lacks writes that it missed while the process was suspended.
-    /// Expiries stay deferred meanwhile, even if the node as a whole has caught up. To leave no
-    /// gap, set this before the node counts as caught up.
+    /// Sets whether the table still lacks writes that peers made while this process was suspended.
+    /// Those writes may extend TTLs, so the table does not free or report expired keys while the
+    /// flag is set.
+    ///
+    /// The node has a similar flag for all tables. Set the table's flag before the node's flag is
+    /// cleared, or keys could expire wrongly in between.
     pub(crate) fn set_lacks_missed_writes(&self, lacks: bool) {
         self.state.clock.set_lacks_missed_writes(lacks);
     }
@@ -619,11 +665,13 @@ impl RawTable {
         self.state.clock.note_expiry_check(monotonic());
     }
 
-    /// Returns [`RawTable::now`] and the monotonic time, and [defers the
-    /// expiries](Table::defer_expiries) of the locked `table` if TTL updates may be missing.
+    /// Returns [`RawTable::now`] and the monotonic time. If the process was just suspended and may
+    /// have missed TTL updates, it also tells the locked `table` to [postpone the handling of
+    /// expired keys](Table::defer_expiries).
     ///
-    /// All of that comes from one reading of the clock. Otherwise a step could get the time after a
-    /// suspension, but not the deferral.
+    /// One reading of the clock serves both purposes. With two readings, the process could be
+    /// suspended in between. The caller would then use the late time without the postponement, and
+    /// keys whose TTL was extended would expire.
     #[inline]
     fn read_clock(&self, table: &mut Table<ConcurrentStore>) -> (Millis, Millis) {
         let (now, nanos) = now_and_nanos();
@@ -639,8 +687,9 @@ impl RawTable {
         table.set_wall(now);
     }
 
-    /// Returns how far the table's time, which stored expiries use, is ahead of the cluster time.
-    /// Only a strict table has an offset.
+    /// Returns how far the table's time, in which expiry times are stored, is ahead of the cluster
+    /// time, which users see. The offset is zero except in a strict table, whose time does not
+    /// follow a jump of the clocks.
     #[inline]
     pub(crate) fn clock_offset(&self) -> ClockOffset {
         // Test first, so that reads of other tables do not pay for loading the rules.
@@ -693,8 +742,9 @@ impl RawTable {
     }
 
     /// Runs a short `step` on the core table under the lock, and then reacts to what the step may
-    /// have changed. It updates the peers that get ops, and wakes the writers whose
-    /// acknowledgements have arrived. Use [`RawTable::peek_core`] if the step needs none of that.
+    /// have changed. For example, it updates the list of links on which this node sends its ops,
+    /// and wakes the writers whose acknowledgements have arrived. Use [`RawTable::peek_core`] if
+    /// the step needs none of that.
     pub(crate) fn with_core<R>(&self, step: impl FnOnce(&mut Table<ConcurrentStore>) -> R) -> R {
         let mut locked = self.state.locked.lock();
         self.set_clock(locked.table_mut());
@@ -702,8 +752,10 @@ impl RawTable {
         if locked.update_receivers() {
             self.state.acks.forget_confirmed();
         }
-        // Sync messages and acknowledgements pass through here, and may reveal a TTL update of a
-        // value that was deleted concurrently. Delete such updates (rule "Expiry and clocks").
+        // Suppose that A deleted a key while B extended its TTL. The delete must win, but B's TTL
+        // update has kept the value alive. The step may have been a sync message or an
+        // acknowledgement that revealed such a case, so delete those values now
+        // (rule "Expiry and clocks").
         if self.is_writable() {
             self.write_to(&mut locked, |writer| writer.delete_overtaken());
         }
@@ -718,13 +770,15 @@ impl RawTable {
     }
 
     /// Runs a short `step` on the core table under the lock. Unlike [`RawTable::with_core`], this
-    /// neither passes the time to the core table nor wakes writers. So `step` must not attach or
-    /// detach a peer, or record an acknowledgement.
+    /// neither passes the time to the core table nor wakes writers. So `step` must do nothing that
+    /// a waiting writer needs to learn of: it must not record an acknowledgement, or start or stop
+    /// the stream of ops to a peer.
     pub(crate) fn peek_core<R>(&self, step: impl FnOnce(&mut Table<ConcurrentStore>) -> R) -> R {
         step(self.state.locked.lock().table_mut())
     }
 
-    /// Runs a short `step` under the lock, on the core table and the queues of blocked clients.
+    /// Runs a short `step` under the lock, on the core table and the queues of the clients that are
+    /// blocked in commands such as `BLPOP`.
     pub(crate) fn with_wait_queues<R>(
         &self,
         step: impl FnOnce(&mut Table<ConcurrentStore>, &mut KeyWaitQueues) -> R,
@@ -752,14 +806,17 @@ impl RawTable {
         self.congestion().released().await;
     }
 
-    /// Opens the table for writes.
+    /// Makes the table accept writes from now on, and wakes the tasks that wait for that.
     pub(crate) fn open(&self) {
         self.state.access.open();
         self.update_evictable(&mut self.state.locked.lock());
     }
 
-    /// Marks the table as dropped. This is also used for a table that another node's table replaces
-    /// before it opens. All peers are detached, so that no writer keeps waiting for them.
+    /// Marks the table as dropped, so that it never accepts a write again. This is also used if
+    /// another node's table replaces this one before it has accepted writes.
+    ///
+    /// The table stops replicating with all peers, so that no writer keeps waiting for their
+    /// acknowledgements.
     pub(crate) fn mark_dropped(&self) {
         self.state.access.mark_dropped();
         self.with_core(|table| {
@@ -790,14 +847,17 @@ impl RawTable {
         self.state.locked.change_count()
     }
 
-    /// Blocks until the write that is being applied, if any, has finished. This is needed because
-    /// readers may see a write before [`RawTable::feed_version`] counts it. It does not wait for a
+    /// Blocks until the write that is being applied, if any, has finished. It does not wait for a
     /// large transaction.
+    ///
+    /// Readers may see a write a moment before [`RawTable::feed_version`] counts it. So call this
+    /// first if `feed_version` must count every write that you have already read.
     pub fn wait_for_current_write(&self) {
         self.state.locked.wait_for_short_holder();
     }
 
-    /// Frees old changes of the feed. See [`Table::trim_changes`].
+    /// Frees old changes in the feed. `delivered` is the number of the change up to which every
+    /// watcher has received them. See [`Table::trim_changes`].
     pub(crate) fn trim_changes(&self, delivered: u64) {
         self.peek_core(|table| table.trim_changes(delivered));
     }
@@ -808,7 +868,8 @@ impl RawTable {
     }
 
     /// Does one short step of garbage collection, which frees stable tombstones and expired values.
-    /// Returns true if the current pass has more to do.
+    /// `may_sweep` says which expired values may be freed, which depends on whether the node can
+    /// trust its clock. Returns true if more steps are needed.
     pub(crate) fn gc_step(&self, may_sweep: SweepScope) -> bool {
         let mut locked = self.state.locked.lock();
         let (now, monotonic_now) = self.read_clock(locked.table_mut());
@@ -820,14 +881,14 @@ impl RawTable {
         has_more
     }
 
-    /// Returns the earliest time at which a collection is due to expire something. With `after`,
-    /// considers only the deadlines that follow it.
+    /// Returns the earliest time at which a collection, or one of its elements, expires. `after` is
+    /// a pair of a time and a collection's key. If it is given, only later pairs are considered.
     pub(crate) fn next_deadline(&self, after: Option<&DueCollection>) -> Option<Millis> {
         Some(tombolo_data::Records::due(&self.state.records, after, Millis(u64::MAX), 1).pop()?.0)
     }
 
     /// Does one short step of the garbage collection of collections and client leases. It may
-    /// write, so it does nothing while the table is closed.
+    /// write, so it collects nothing until the table accepts writes.
     pub(crate) fn collection_gc_step(&self) -> tombolo_data::GcProgress {
         let mut locked = self.state.locked.lock();
         if !self.is_dropped() {
@@ -847,7 +908,7 @@ impl RawTable {
 pub struct TableInfo {
     /// Name of the table.
     pub name: String,
-    /// Kind of the table: set, ordered set or bag.
+    /// How the table stores its keys: unsorted, sorted, or with several values for each key.
     pub kind: Kind,
     /// Policy for concurrent writes.
     pub policy: Policy,
@@ -859,19 +920,20 @@ pub struct TableInfo {
     pub bytes: usize,
     /// Names of the linked nodes that also have the table.
     pub other_nodes: Vec<String>,
-    /// Names of those `other_nodes` with which the table is synced.
+    /// Names of those `other_nodes` with which this node has finished syncing the table.
     pub joined: Vec<String>,
     /// Name of the leader. During a network partition, this is the leader of this node's side.
     pub leader: String,
     /// True if the table accepts writes on this node.
     pub writable: bool,
-    /// Pause of the table on this node, if there is one.
+    /// Set while the application or an operator has paused the table's writes on this node.
     pub paused: Option<PauseStatus>,
 }
 
 /// Starts a copy-on-write snapshot of each table, all at the same moment, for a backup or an
-/// export. Returns the snapshots and the time of that moment. Fails with a table that is catching
-/// up, because its snapshot could contain half of a transaction.
+/// export. Returns the snapshots and the time of that moment. If a table is in the middle of a
+/// large sync, its snapshot could contain half of a transaction. No snapshot is started then, and
+/// that table is returned as the error.
 ///
 /// To get one moment, this locks all tables at once. If a lock is busy, it releases the others,
 /// waits for the busy one, and starts again. So one busy table cannot stall the rest.
@@ -897,8 +959,9 @@ pub(crate) fn snapshot_all(tables: &[RawTable]) -> Result<(Vec<CowSnapshot>, Mil
     Ok((tables.iter().zip(&mut locks).map(begin).collect(), now()))
 }
 
-/// Returns the bytes of overwritten records that a snapshot may keep alive. The limit stops a slow
-/// reader of the snapshot from filling the node's memory.
+/// Returns the memory budget of a copy-on-write snapshot of `table`, in bytes. The snapshot keeps
+/// the old version of each record that is overwritten while the snapshot is read. Without a budget,
+/// a slow reader could fill the node's memory that way.
 fn snapshot_budget(table: &RawTable) -> usize {
     let node_limit = (table.memory().max_request_bytes() / 16).max(MIN_SNAPSHOT_BUDGET);
     (table.state.records.bytes() / 4).max(SMALL_TABLE_SNAPSHOT_BUDGET).min(node_limit)

@@ -14,6 +14,14 @@
 //!
 //! The file also has the reads in key order, and the conversion of keys and values to and from text
 //! for people.
+//!
+//! # Terms
+//!
+//! - A *string* is a plain value under a key, as opposed to a collection.
+//! - A *counter* is a string that `INCR` has changed. It is stored as one record, or *shard*, for
+//!   the increments of each node, and readers see the sum.
+//! - A *bag* is a table in which each key has several values, called *objects*: see `bag.rs`.
+//! - A *typed* table contains serialized Rust values, which tools show as JSON.
 
 use super::long_transaction::supervised_meter;
 use super::write::{RecordsVersion, TransactionBatch};
@@ -38,8 +46,8 @@ use tracing::Instrument;
 /// Number of attempts after which [`RawTable::read_long`] fails.
 const LONG_READ_ATTEMPTS: usize = 2;
 
-/// Maximum number of records that one call of a scan skips because they are elements of
-/// collections.
+/// A scan returns only strings, and skips the elements of collections. One call of
+/// [`RawTable::scan`] ends after it has skipped this many records, so that it never takes long.
 const MAX_SKIPPED_PER_SCAN: usize = 4_096;
 
 /// Maximum number of stored records that are examined to infer the type of a key or value given as
@@ -54,7 +62,8 @@ const LONG_KEY_BYTES: usize = 1_024;
 pub struct RawRecord<'a> {
     /// The value.
     pub value: &'a [u8],
-    /// Expiry in [cluster time](crate::cluster_time). `None` if the value does not expire.
+    /// The time at which the value expires, by the clock on which the nodes agree ([cluster
+    /// time](crate::cluster_time)). `None` if the value does not expire.
     pub expires: Option<SystemTime>,
 }
 
@@ -109,8 +118,8 @@ impl Deref for Value {
     }
 }
 
-/// Reads of strings. Readers see a counter as a string too, although it is stored as several
-/// shards.
+/// Reads of strings, which are plain values as opposed to collections. Readers see a counter as a
+/// string too, although it is stored as one record (*shard*) for the increments of each node.
 impl RawTable {
     /// Calls `read` with the record of `key`, or with `None` if the key has no string. It takes no
     /// lock and makes no copy. `read` should be short and must not wait, because the table cannot
@@ -149,7 +158,8 @@ impl RawTable {
     /// has no string.
     ///
     /// The receipt can serve as a version number. It changes with every write, even one that writes
-    /// the same value or only the expiry, and it is equal on all nodes that show the same write.
+    /// the same value or only the expiry, and it is equal on all nodes whose readers get the value
+    /// of that write.
     pub fn last_write(&self, key: &[u8]) -> Option<Receipt> {
         let dot = self.read_entry(key, |entry| Some(entry?.dot))?;
         Some(Receipt { origin: dot.origin, seq: dot.seq })
@@ -175,9 +185,13 @@ impl RawTable {
         self.records().prefetch_keys(keys);
     }
 
-    /// Returns the number of records like [`RawTable::len`], but without hidden records, keys that
-    /// the conflict function has deleted, and the internal records of client leases. It may have to
-    /// scan the table.
+    /// Returns the number of records like [`RawTable::len`], but leaves out three kinds that
+    /// readers do not see. It may have to scan the table. The three kinds are:
+    ///
+    /// - records that are hidden, because the node that owns them is down or their client lease has
+    ///   ended;
+    /// - keys with concurrent values that the application's conflict function merges into a delete;
+    /// - the internal records of client leases.
     pub fn shown_len(&self) -> usize {
         let records: &dyn tombolo_data::Records = self.records();
         let may_have_deleted = self.rules().function_may_delete && records.has_siblings();
@@ -187,8 +201,9 @@ impl RawTable {
         if let Some(bag) = records.bag(&mut |_| true) {
             return bag.count_all();
         }
-        // Use the store's counters if they suffice; the lock keeps them consistent with each other.
-        // Keys that a conflict function deletes are not counted anywhere, and need a scan.
+        // Subtract the store's count of hidden keys from its count of all keys, under the lock so
+        // that the two counts match. The store does not count the keys that a conflict function
+        // merges into a delete. If there may be such keys, scan the table instead.
         let counted = self.with_core(|_| {
             let hidden = records.hidden_keys().filter(|_| !may_have_deleted)?;
             Some(records.keys().saturating_sub(hidden))
@@ -224,8 +239,9 @@ impl RawTable {
     ) -> u64 {
         let mut shown = 0;
         let mut skipped = 0;
-        // Of the records of collections, scan only counters. In a table without collections, a key
-        // that looks like an element is an ordinary key.
+        // Counters are stored like collections, but readers see them as strings. So scan those, and
+        // skip other collections. If the table cannot have collections, skip nothing: a key that
+        // looks like an element is then an ordinary key.
         let parts =
             if self.takes_collections() { RecordFilter::Counters } else { RecordFilter::All };
         self.records().scan_while(cursor, parts, self.now(), |key, entry| {
@@ -251,8 +267,8 @@ impl RawTable {
         read(self.get_record(key).as_ref().map(OwnedRecord::entry))
     }
 
-    /// Returns the record that readers see under `key`. A plain string is not copied. The value of
-    /// a counter is computed from its shards.
+    /// Returns the record that readers see under `key`. A plain string is not copied. For a
+    /// counter, the value is the sum of the increments that each node has stored separately.
     #[inline(never)]
     pub fn get_record(&self, key: &[u8]) -> Option<OwnedRecord> {
         if !self.state.records.collections().has(key) {
@@ -262,7 +278,8 @@ impl RawTable {
         self.read_transaction(|transaction| transaction.string(key, to_record)).ok().flatten()
     }
 
-    /// Passes a scanned record to `visit`, with the shards of a counter merged into one value: see
+    /// Passes a scanned record to `visit` as readers see it. A counter is stored as several
+    /// records, one for each node's increments, and is passed as one record with the total. See
     /// [`stored::visit_merging_counters`].
     pub(crate) fn visit_merging_counters(
         &self,
@@ -270,7 +287,8 @@ impl RawTable {
         entry: EntryRef<'_>,
         visit: impl FnOnce(&[u8], EntryRef<'_>),
     ) {
-        // The objects of a bag are never counters, whatever their keys look like.
+        // A bag has no counters, even if one of its stored keys happens to look like a counter's
+        // record.
         if self.kind() == Kind::Bag || self.state.records.collections().is_empty() {
             return visit(record, entry);
         }
@@ -289,8 +307,9 @@ impl TransactionBatch<'_> {
         let before = RecordsVersion::of(table);
         let mut transaction = Transaction::new(records, self.next_read_context(before));
         let result = read(&mut transaction);
-        // Validate the read as a seqlock does. A read of one record is safe from single writes,
-        // which are atomic. It still needs the check for commits of several records.
+        // Validate the read as a seqlock does: the store's change counters must be the same as
+        // before. A write of one record is atomic, so a read of one record can ignore the counter
+        // of such writes. Every read must check the counter of commits that change several records.
         let is_undisturbed = transaction.is_single_read()
             || before.changes.is_some() && records.change_count() == before.changes;
         if is_undisturbed && before.batches.is_some() && records.batch_count() == before.batches {
@@ -327,9 +346,9 @@ impl RawTable {
         })
     }
 
-    /// Runs a read-only transaction like [`RawTable::read_transaction`], but first passes the
-    /// [barrier](RawTable::barrier). In a strict table the read is therefore linearizable. Other
-    /// tables are read at once.
+    /// Runs a read-only transaction like [`RawTable::read_transaction`], but linearizably if the
+    /// table is strict. It first waits in [`RawTable::barrier`] until this node has all
+    /// acknowledged writes. Other tables are read at once.
     ///
     /// # Errors
     ///
@@ -357,7 +376,8 @@ impl RawTable {
     /// long. Call it on a thread that may block.
     ///
     /// `read` never runs under the lock. Its memory counts towards the [memory budget of
-    /// clients](crate::Account), and the transaction's meter halts if that budget is used up.
+    /// clients](crate::Account), and the transaction is told to stop, through its `Meter`, if that
+    /// budget is used up.
     ///
     /// Returns `None` if writers keep changing the keys that it reads. Use [`RawTable::call`] then,
     /// which the leader orders with those writers.
@@ -374,8 +394,9 @@ impl RawTable {
     fn try_read_unlocked<R>(&self, read: &mut impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
         let time = self.state.clock.log_time();
         let mut transaction = Transaction::optimistic(&self.state.records, self.read_context());
-        // A strict table has applied a log entry meanwhile. The new records must not be read with
-        // the time of the previous entry.
+        // If the time differs, this strict table has applied a Raft log entry while the transaction
+        // was being created. The transaction could then check the new records for expiry against
+        // the old time, so give up this attempt.
         if self.state.clock.log_time() != time {
             return None;
         }
@@ -402,9 +423,9 @@ impl RawTable {
     /// Makes the next read of a strict table linearizable, like ReadIndex in Raft. Returns at once
     /// for other tables.
     ///
-    /// It waits until this node's replica has the leader's time, and every write that was
-    /// acknowledged on any node before the call. That costs a round trip to the leader, and one
-    /// from the leader to a majority.
+    /// It waits until this node's replica has every write that was acknowledged on any node before
+    /// the call, and the leader's current time, by which keys expire. That costs a round trip to
+    /// the leader, and one from the leader to a majority.
     ///
     /// # Errors
     ///
@@ -436,7 +457,8 @@ impl RawTable {
         self.raft_backend()?.outage().map(WriteError::NoMajority)
     }
 
-    /// Waits for an [outage](RawTable::outage), and returns it.
+    /// Waits until this node's replica may be outdated and should not be served, and returns the
+    /// reason. See [`RawTable::outage`].
     ///
     /// # Cancel safety
     ///
@@ -467,7 +489,7 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`ReadError`] if the table is not ordered.
+    /// [`ReadError`] unless the table keeps its keys sorted, as the kind `ordered_set` does.
     pub fn range(
         &self,
         from: Bound<&[u8]>,
@@ -483,7 +505,7 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`ReadError`] if the table is not ordered.
+    /// [`ReadError`] unless the table keeps its keys sorted, as the kind `ordered_set` does.
     pub fn range_back(
         &self,
         from: Bound<&[u8]>,
@@ -499,7 +521,7 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`ReadError`] if the table is not ordered.
+    /// [`ReadError`] unless the table keeps its keys sorted, as the kind `ordered_set` does.
     pub fn first<R>(
         &self,
         read: impl FnOnce(&[u8], RawRecord<'_>) -> R,
@@ -511,7 +533,7 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`ReadError`] if the table is not ordered.
+    /// [`ReadError`] unless the table keeps its keys sorted, as the kind `ordered_set` does.
     pub fn last<R>(
         &self,
         read: impl FnOnce(&[u8], RawRecord<'_>) -> R,
@@ -524,7 +546,7 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`ReadError`] if the table is not ordered.
+    /// [`ReadError`] unless the table keeps its keys sorted, as the kind `ordered_set` does.
     pub fn next<R>(
         &self,
         key: &[u8],
@@ -538,7 +560,7 @@ impl RawTable {
     ///
     /// # Errors
     ///
-    /// [`ReadError`] if the table is not ordered.
+    /// [`ReadError`] unless the table keeps its keys sorted, as the kind `ordered_set` does.
     pub fn previous<R>(
         &self,
         key: &[u8],
@@ -577,8 +599,11 @@ impl RawTable {
     }
 
     /// Calls `visit` with the stored records from `from` to `to` in the order of their keys, or in
-    /// reverse if `back` is true. In a bag these are composite keys, which keep the objects of one
-    /// key together. A table of kind `set` has no order, so nothing is visited.
+    /// reverse if `back` is true.
+    ///
+    /// In a bag, each value of a key is a record, whose stored key begins with that key. So the
+    /// values of one key are visited together. A table of kind `set` has no order, so nothing is
+    /// visited.
     pub fn in_order(
         &self,
         from: Bound<&[u8]>,
@@ -613,8 +638,8 @@ impl RawTable {
         json.unwrap_or_else(|| String::from_utf8_lossy(key).into_owned())
     }
 
-    /// Returns a value, or an object of a bag, as text like [`RawTable::show_key`]. A value of more
-    /// than `limit` bytes is cut off after about that many.
+    /// Returns a value as text for people, like [`RawTable::show_key`]. A value of more than
+    /// `limit` bytes is cut off after about that many.
     pub fn show_value(&self, value: &[u8], limit: usize) -> String {
         let limit = if value.len() > limit { limit } else { usize::MAX };
         let json = self.is_typed().then(|| json::show_value(value, limit)).flatten();
@@ -644,8 +669,8 @@ impl RawTable {
             });
             if has_examples { found } else { json::write_key(self.kind(), json, None) }
         };
-        // In an empty table, no example says whether `17` is a number or a string. Valid JSON is
-        // then never taken as a string without quotes.
+        // `17` could be a number, or a string without its quotes. In an empty table no existing key
+        // tells which, so text that is valid JSON is read only as JSON.
         let bare = bare.as_deref().filter(|_| json.is_none() || !self.is_empty());
         json.into_iter().chain(bare).find_map(write).ok_or_else(|| {
             WriteError::Json(format!(
@@ -656,8 +681,10 @@ impl RawTable {
         })
     }
 
-    /// Converts text to a value, or to an object of a bag, that can be written under `key`. A typed
-    /// table takes JSON, and uses the key's current value or another one as an example of the
+    /// Converts text to a value that can be written under `key`.
+    ///
+    /// A [typed](RawTable::is_typed) table takes JSON. JSON does not say which Rust type is meant,
+    /// so the key's current value, or else the value of another key, serves as an example of the
     /// encoding.
     ///
     /// # Errors
@@ -684,10 +711,12 @@ impl RawTable {
         value.ok_or_else(|| refused(&"this value is nested too deeply, or has an invalid string"))
     }
 
-    /// Compares `json` with a sample of the table's values. If none of them is the same kind of
-    /// JSON value, returns a description of their kind, such as "numbers".
+    /// Detects a value of the wrong type, such as a string in a table of numbers. If no value in a
+    /// sample of the table has the JSON type of `json`, returns a description of the type that the
+    /// table has, such as "numbers". Returns `None` if the type fits, or cannot be told.
     fn other_kind_than(&self, json: &str) -> Option<&'static str> {
-        // An enum may be a string or an object, and an `Option` may be null.
+        // One Rust type can have several JSON types: an enum may be a string or an object, and an
+        // `Option` may be null. So group the JSON types coarsely, and ignore null.
         let kind_of = |json: &str| match json.trim_start().as_bytes().first()? {
             b'n' => None,
             b't' | b'f' => Some("true or false"),
@@ -754,8 +783,8 @@ impl RawTable {
     }
 }
 
-/// Converts a stored entry to the record that readers see, or `None` for a tombstone. `offset` is
-/// the table's clock offset.
+/// Converts a stored entry to the record that readers see, or `None` for a tombstone. `offset`
+/// converts the stored expiry time to the time that users see. It is zero except in a strict table.
 #[inline]
 pub(crate) fn record_of<'a>(entry: &EntryRef<'a>, offset: ClockOffset) -> Option<RawRecord<'a>> {
     let expires = entry.expires.map(|at| offset.shown(at));

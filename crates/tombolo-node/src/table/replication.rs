@@ -1,7 +1,7 @@
 //! A table's dealings with its peers.
 //!
-//! The core table implements the replication rules. This file connects it to the links and to the
-//! callers, in five parts:
+//! The core table (`tombolo_core::Table`) implements the replication rules. This file connects it
+//! to the links and to the callers, in five parts:
 //!
 //! 1. **Ops.** [`RawTable::attach`] starts the stream of this node's ops to a peer.
 //!    [`RawTable::apply_transactions`] applies the ops that a peer sends (rule "Applying ops").
@@ -10,6 +10,9 @@
 //! 3. **Freshness:** an upper bound on how far this node's replica lags behind the others.
 //! 4. **Comparison** of replicas, by version vectors and by [`Digest`]s.
 //! 5. **Dumps,** which read a peer's replica over the link.
+//!
+//! A *receipt* is the public form of a dot, and identifies one write. A *fingerprint* is a checksum
+//! of stored values. To *flush* the links is to write their queued messages to the sockets.
 
 use super::state::LockedState;
 use super::{RawTable, Value};
@@ -43,14 +46,16 @@ const LOCAL_WRITE_BUDGET: usize = 16;
 const RECORDS_PER_DUMP_STEP: usize = 1_024;
 
 impl RawTable {
-    /// Maximum number of a peer's records that are applied under one acquisition of the lock. Only
-    /// a single transaction may have more.
+    /// Maximum number of a peer's records that are applied under one acquisition of the lock. A
+    /// transaction is never divided, so one with more records exceeds this limit.
     pub(crate) const RECORDS_PER_LOCK: usize = 64;
 
-    /// Applies `transactions` that `origin` has made and the peer `from` has sent, and relays them
-    /// if other peers get them through this node. Readers see each transaction entirely or not at
-    /// all. Returns [`OpArrival::InOrder`] only if every transaction directly followed the previous
-    /// one.
+    /// Applies `transactions` that the node `origin` has made. They came from the peer `from`,
+    /// which differs from `origin` if that peer has relayed them. If other peers get these ops
+    /// through this node, it relays them in turn.
+    ///
+    /// Readers see each transaction entirely or not at all. Returns [`OpArrival::InOrder`] unless
+    /// an earlier write was missing for some transaction, or the table is paused.
     ///
     /// The table stays locked for all of them, so the caller must pass at most
     /// [`Self::RECORDS_PER_LOCK`] records, or one transaction.
@@ -60,8 +65,8 @@ impl RawTable {
         transactions: &[&[OpRef<'_>]],
     ) -> OpArrival {
         // Load the records into the CPU cache first, all at once and without the lock. This
-        // shortens the time under the lock by a third. With more records, they would evict each
-        // other from the cache.
+        // shortens the time under the lock by a third. Load at most `RECORDS_PER_LOCK`, because
+        // more records would evict each other from the cache.
         let records = transactions.iter().copied().flatten();
         self.records().prefetch_keys(records.take(Self::RECORDS_PER_LOCK).map(|record| record.key));
         let mut writes = 0;
@@ -71,9 +76,10 @@ impl RawTable {
             bytes += record.key.len() + record.entry.value.map_or(0, <[u8]>::len);
         }
         self.track_long_lock(writes, bytes, || {
-            // Ops cannot be refused, so first free memory for them: the elements of deleted
-            // collections, in short steps. Do that inside `track_long_lock`, or the node machine
-            // would wait for these steps while it holds its own lock.
+            // A peer's ops must be applied even if memory is short. So first free, in short steps,
+            // elements of deleted collections that are still stored. Do that inside
+            // `track_long_lock`, which marks the table as busy. Otherwise the node machine would
+            // block on the table's lock during these steps, while it holds its own lock.
             if writes > 0 && !self.records().collections().is_empty() {
                 let free_memory = |done: usize| {
                     self.peek_core(|table| {
@@ -97,8 +103,9 @@ impl RawTable {
         let mut worst = OpArrival::InOrder;
         let mut to_relay = Vec::new();
         for records in transactions {
-            // The resolution of a conflict is always a transaction of its own, so the first record
-            // identifies it.
+            // If the peer writes the resolutions of conflicts, this node need not take over that
+            // job. A resolution is always a transaction of its own, so checking the first record is
+            // enough.
             if records[0].entry.meta.is_resolution {
                 self.state.live_config.resolution_passes().yield_to_peer();
             }
@@ -123,9 +130,9 @@ impl RawTable {
         self.acks().forget_confirmed();
     }
 
-    /// Resumes the stream of ops on a link whose send queue has overflowed and discarded some
-    /// (rule "Slow peers"). Tells the peer where the ops continue, and repeats this node's last
-    /// acknowledgement.
+    /// Resumes sending ops on a link whose send queue has overflowed, so that some ops were
+    /// discarded (rule "Slow peers"). Tells the peer where the ops continue, and repeats this
+    /// node's last acknowledgement.
     pub(crate) fn resume(&self, link: &Arc<Link>) {
         let mut locked = self.state.locked.lock();
         if locked.table().is_attached(link.incarnation()) {
@@ -148,9 +155,11 @@ impl RawTable {
         self.state.locked.lock().table().stable(receipt.origin) >= receipt.seq
     }
 
-    /// Does the same as [`RawTable::acked_by`], but is faster for a write whose wait has just
-    /// ended. Of the writers that one acknowledgement has released, only the first takes the
-    /// table's lock. It caches the names for the others.
+    /// Returns the names of the peers that have a write, like [`RawTable::acked_by`], but is faster
+    /// for a write that has just been acknowledged.
+    ///
+    /// One acknowledgement can wake many writers, which all call this. Only the first takes the
+    /// table's lock, and it caches the names for the others.
     #[inline]
     pub(crate) fn just_acked_by(&self, receipt: Receipt) -> Arc<[String]> {
         if receipt.origin != self.me() {
@@ -262,17 +271,23 @@ impl RawTable {
         })
     }
 
-    /// Lets a writer take over the next flush of the links from the node's background task, which
-    /// saves a thread switch. Call it before a write that will wait for `ack`, and pass the claim
-    /// to [`RawTable::all_acknowledged`]. `transport/delegation.rs` explains the mechanism.
+    /// Lets the calling writer send the queued ops to the sockets itself, instead of waking the
+    /// node's background task to do so. That saves a thread switch. The returned *claim* is the
+    /// writer's promise to do this flush. `None` means that the caller need not flush.
+    ///
+    /// Call it before a write that will wait for `ack`, and pass the claim to
+    /// [`RawTable::all_acknowledged`]. `transport/delegation.rs` explains the mechanism.
     #[inline]
     pub fn claim_flush(&self, ack: Ack) -> Option<FlushClaim<'_>> {
         // A writer that waits for nobody should not pay for the system calls of a flush.
         if ack == Ack::Local { None } else { self.mesh().claim_flush() }
     }
 
-    /// Waits for the acknowledgements of `last`, the last write of a call. Returns at once if the
-    /// call wrote nothing. `claim` comes from [`RawTable::claim_flush`].
+    /// Waits like [`RawTable::acknowledged`] for `last`, the last write that the caller has made.
+    /// Returns at once if `last` is `None`, because nothing was written.
+    ///
+    /// `claim` is the result of [`RawTable::claim_flush`]. If it is `Some`, this call also sends
+    /// the queued ops to the sockets.
     pub async fn all_acknowledged(
         &self,
         last: Option<Receipt>,
@@ -302,8 +317,9 @@ struct AckWait<'a> {
     polled: bool,
     timeout: Duration,
     /// The timer of the timeout. Most writes are acknowledged within microseconds, and a timer
-    /// costs more than the write. So a long timeout gets its timer only at the second poll, which
-    /// `AckTracker::request_timers` causes at the latest.
+    /// costs more than the write. So for a long timeout, the timer is set only when the future is
+    /// polled a second time. If nothing else wakes the future, the periodic
+    /// `AckTracker::request_timers` does.
     timer: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync + 'a>>>,
 }
 
@@ -321,7 +337,8 @@ impl<'a> AckWait<'a> {
         }));
     }
 
-    /// Returns the result of the wait if it is over, apart from the timeout.
+    /// Returns `Some(true)` if enough nodes have the write, `Some(false)` if the node has stopped,
+    /// and otherwise `None`. It does not check the timeout.
     fn outcome(&self) -> Option<bool> {
         let satisfied = self.is_satisfied();
         (satisfied || self.table.mesh().has_ended()).then_some(satisfied)
@@ -358,7 +375,8 @@ impl Future for AckWait<'_> {
                 self.set_timer();
             }
             if self.is_ours() && self.table.state.acks.is_alone(self.receipt.seq) {
-                // No other writer would share the flush, so do not delay it.
+                // Send the op to the sockets now. A delay pays only if other writers add their ops
+                // meanwhile, and this writer seems to be the only one.
                 self.table.mesh().flush();
             } else {
                 self.table.mesh().end_lingering();
@@ -415,13 +433,16 @@ impl RawTable {
     /// `bound` ago. A subsequent read sees at least those writes.
     ///
     /// A node that is down counts too, because it may be running on the other side of a network
-    /// partition. It stops counting when it says goodbye, or when a restarted process takes its
-    /// name. If that is too demanding, compare with [`Freshness::reachable`] instead.
+    /// partition. Such a node is ignored only once it has shut down cleanly, or a restarted process
+    /// has taken its name. If that is too demanding, compare with [`Freshness::reachable`] instead.
     ///
-    /// Small bounds fail even in a healthy cluster. A bound below 300 ms is missed now and then. A
-    /// bound below 1.3 s may be missed by the first call after 10 s without one. In an idle cluster
-    /// of more than nine nodes, that first call may miss a bound of many seconds: see
-    /// [`Freshness`].
+    /// The age is measured by pings, which are frequent only while the application asks for it. So
+    /// small bounds fail even in a healthy cluster (see [`Freshness`]):
+    ///
+    /// - A bound below 300 ms fails now and then.
+    /// - After 10 s without a call, the first call may fail for a bound below 1.3 s.
+    /// - In an idle cluster of more than nine nodes, that first call may fail for a bound of many
+    ///   seconds.
     ///
     /// # Errors
     ///
@@ -442,10 +463,10 @@ pub struct Digest {
     /// The version vector: the number of writes applied from each process, as pairs of process id
     /// and count.
     pub seen: Vec<(u64, u64)>,
-    /// The table's [fingerprint](RawTable::fingerprint).
+    /// A checksum of all values of the table: see [`RawTable::fingerprint`].
     pub fingerprint: u64,
-    /// Fingerprint of each part of the keys. Records that expire before the moment given to
-    /// [`RawTable::digest`] are left out.
+    /// One checksum for each of the [`Digest::PARTS`] groups into which the keys are hashed.
+    /// Records that expire before the `min_expiry` of [`RawTable::digest`] are left out.
     pub parts: Vec<u64>,
     /// True if nothing was written while `parts` was computed. Otherwise `parts` may mix several
     /// states of the table.
@@ -459,7 +480,8 @@ impl Digest {
 
 impl RawTable {
     /// Compares this node's replica with that of every other node. It sends no message, but uses
-    /// the version vector and fingerprint that each node has last reported.
+    /// the version vector and the checksum of the values ([fingerprint](RawTable::fingerprint))
+    /// that each node has last reported.
     ///
     /// For a strict table it compares the nodes' positions in the Raft log, which all strict tables
     /// share.
@@ -510,8 +532,8 @@ impl RawTable {
         Digest { seen, fingerprint, parts, at_rest }
     }
 
-    /// Returns the keys of one part of a digest in their order, each with the fingerprint of its
-    /// values. See [`RawTable::digest`] for `min_expiry`.
+    /// Returns the keys of one part of a digest in their order, each with a checksum of its values.
+    /// See [`RawTable::digest`] for `min_expiry`.
     pub fn digest_part(&self, part: u32, min_expiry: SystemTime) -> Vec<(Vec<u8>, u64)> {
         let mut keys: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         self.walk(min_expiry, |key, fingerprint| {
@@ -531,8 +553,9 @@ impl RawTable {
         })
     }
 
-    /// Calls `visit` with the key and fingerprint of every live value that does not expire before
-    /// `min_expiry`. Hidden values are included.
+    /// Calls `visit` with the key and the checksum of every stored value that does not expire
+    /// before `min_expiry`. That includes values that are hidden from readers, for example because
+    /// their owner is down.
     fn walk(&self, min_expiry: SystemTime, mut visit: impl FnMut(&[u8], u64)) {
         let min_expiry = self.clock_offset().stored(min_expiry);
         let mut next = Some(WalkCursor::START);
@@ -630,8 +653,9 @@ pub enum DumpError {
 }
 
 impl RawTable {
-    /// Returns every record of the table as readers on the linked node `node` see it: keys and
-    /// values, or keys and objects of a bag. With this node's own name it returns the local copy.
+    /// Returns every record of the table as readers on the linked node `node` see it: pairs of key
+    /// and value. In a bag, a key appears once for each of its values. With this node's own name it
+    /// returns the local copy.
     ///
     /// A record that exists during the entire call is returned exactly once. The copy is read in
     /// parts of 256 KiB. `timeout` is the limit for each part, not for the entire call; zero is
@@ -717,8 +741,8 @@ impl RawTable {
                 let expires = expires.map(|at| self.clock_offset().shown(at));
                 (key.into_vec(), Value::new(value.into(), expires))
             }));
-            // The last page has the cursor 0. A cursor that does not advance would repeat pages for
-            // ever.
+            // The last page has `next == 0`. Stop at any other cursor that does not grow too,
+            // because the same pages would be requested for ever.
             if page.next <= cursor {
                 return Ok(());
             }
@@ -755,7 +779,8 @@ impl RawTable {
         }
     }
 
-    /// Splits a dumped record of a bag into its key and its object.
+    /// Converts a dumped record of a bag to the key and value (*object*) that the application
+    /// wrote. The stored key combines the two: see `bag.rs`.
     fn object_of(&self, (composite, value): (Vec<u8>, Value)) -> Option<(Vec<u8>, Value)> {
         let (key, identity) = composite::decode(&composite)?;
         let object = match self.has_secondary_key() {

@@ -12,6 +12,10 @@
 //!
 //! The file also has the parts of that state, [`PeerOutbox`] and [`KeyWaitQueues`], and the
 //! [`TableClock`], which readers use without the lock.
+//!
+//! A peer is *attached* to a table while it gets the stream of this node's ops for that table. The
+//! *core table* is the state machine `tombolo_core::Table`. The *cluster time* is the wall-clock
+//! time on which most nodes agree.
 
 use super::work_lists::{WorkListHandle, WorkLists};
 use crate::scheduling::{LockContention, LongHeldMutex};
@@ -32,30 +36,35 @@ use tombolo_data::{Keyspace, Outbox, TableRules};
 use tombolo_store::{ConcurrentStore, Reader};
 use tombolo_wire::OpsEncoder;
 
-/// The checks for expiries are 50 ms apart. If the last one was at least this many milliseconds
-/// ago, the process was probably suspended.
+/// `RawTable::publish_expiries` checks for expired keys every 50 ms. If its last check was at least
+/// this many milliseconds ago, the process was probably suspended.
 const SHORT_PAUSE_MILLIS: u64 = 150;
 
-/// Milliseconds by which the suspensions that a late expiry check detects overlap with the longer
-/// ones that the node's watchdog detects, so that none falls between the two.
+/// Two mechanisms detect that the process was suspended: the node's watchdog notices long
+/// suspensions, and [`TableClock::is_expiry_check_late`] short ones. Their ranges overlap by this
+/// many milliseconds, so that no suspension is missed by both.
 const PAUSE_OVERLAP_MILLIS: u64 = 400;
 
 /// Everything that only the holder of a table's lock may touch.
 pub(crate) struct LockedState {
     /// The core table: the replication state machine, with the writing half of the store.
     table: Table<ConcurrentStore>,
-    /// The state that `tombolo-data` keeps between transactions.
+    /// The state that `tombolo-data` keeps between transactions, such as the progress of garbage
+    /// collection and eviction.
     keyspace: Keyspace,
     peers: PeerOutbox,
     queues: KeyWaitQueues,
     records: Reader,
-    /// True while the table is registered in the node's `EvictableTables`.
+    /// True while this node may evict the table's keys, and has listed the table in
+    /// `EvictableTables`.
     is_evictable: bool,
-    /// For each memory budget, the number of discarded items at the last warning.
+    /// The counts of discarded items that [`LockedState::warn_of_overruns`] last logged, one for
+    /// each memory budget.
     warned: Overruns,
-    /// A copy of `table.leads()` for writers that do not hold the lock.
+    /// True if this node may execute requests as the table's leader. This is a copy of
+    /// `table.leads()`, for writers that do not hold the lock.
     ///
-    /// Invariant: both are equal while the table is unlocked.
+    /// Invariant: the copy equals `table.leads()` while the table is unlocked.
     leads: Arc<AtomicBool>,
     collection_gc_due: WorkListHandle,
     dirty: WorkListHandle,
@@ -73,8 +82,9 @@ impl LockedState {
         leads: Arc<AtomicBool>,
     ) -> LockedState {
         let gc_due = lists.gc_due.handle_for(id);
-        // Request a first pass of garbage collection. It gives the core table the monotonic time,
-        // by which the table later forgets executed requests.
+        // Request a first pass of garbage collection, which tells the core table the monotonic
+        // time. The table remembers the ids of executed requests to detect retries, and needs that
+        // time to forget old ids.
         gc_due.add();
         LockedState {
             table,
@@ -131,7 +141,8 @@ impl LockedState {
         (&mut self.table, &mut self.queues)
     }
 
-    /// Does the follow-up of whatever the lock's holder has changed. It runs before each release of
+    /// Reacts to whatever the lock's holder has changed: queues new ops for the peers, lists the
+    /// table for the background tasks, and wakes blocked clients. It runs before each release of
     /// the lock, even during a panic. Returns true if the feed has new changes for watchers.
     pub(crate) fn before_unlock(&mut self) -> bool {
         self.peers.queue_ops();
@@ -149,8 +160,8 @@ impl LockedState {
         self.table.take_changed()
     }
 
-    /// Lists the table for the next garbage collection of collections, if it has any collections or
-    /// client leases that may need it.
+    /// Adds the table to the work list of the task that frees the garbage of collections and client
+    /// leases. Does nothing if the table has no collections, and no leases that need such work.
     #[inline]
     pub(crate) fn request_collection_gc(&self) {
         if !self.records.collections().is_empty() || self.table.needs_lease_gc() {
@@ -159,7 +170,7 @@ impl LockedState {
     }
 
     /// Attaches a peer, so that it gets this node's ops over `link` from now on. Returns the
-    /// sequence number of the last op before the attachment.
+    /// sequence number of this node's last op so far. The peer gets the ops after that number.
     pub(crate) fn attach(&mut self, link: &Arc<Link>) -> u64 {
         self.peers.change(|links| {
             links.retain(|other| other.incarnation() != link.incarnation());
@@ -169,8 +180,9 @@ impl LockedState {
         self.table.attach(link.incarnation())
     }
 
-    /// Updates the links to match the core table, which may have detached peers or changed which of
-    /// them get ops. Returns true if a peer was detached.
+    /// Updates the lists of links in [`PeerOutbox`] after a step of the core table. The step may
+    /// have *detached* a peer, which ends the stream of ops to that peer, or changed which peers
+    /// get the ops directly. Returns true if a peer was detached.
     pub(crate) fn update_receivers(&mut self) -> bool {
         let has_detached = self.peers.links.len() > self.table.attached_peers().count();
         if has_detached {
@@ -186,15 +198,17 @@ impl LockedState {
     }
 
     fn choose_receivers(&mut self) {
-        // Free the buffer here too. A dropped table loses its receivers and gets no more garbage
-        // collection, but clients may keep it alive for long.
+        // Garbage collection normally frees the encoder's buffer, but a dropped table gets no more
+        // garbage collection, and clients may keep it alive for long. Dropping a table removes its
+        // receivers, so free the buffer here too.
         self.peers.free_encoder();
         let chosen = self.peers.links.iter().filter(|link| self.table.sends_to(link.incarnation()));
         self.peers.receivers = chosen.cloned().collect();
     }
 
     /// Applies the records of one transaction that `origin` has made and the peer `from` has sent.
-    /// The flag is true if this node must [relay](LockedState::relay) the transaction.
+    /// Returns whether the transaction arrived in order, and whether this node must
+    /// [relay](LockedState::relay) it to other peers.
     #[inline]
     pub(crate) fn apply_transaction(
         &mut self,
@@ -211,8 +225,8 @@ impl LockedState {
     /// Sends transactions of the leader on to the peers that reach the leader only through this
     /// node. This happens under the lock, so that they stay ahead of this node's next op.
     ///
-    /// The transactions are encoded again, because their frames may have contained others that must
-    /// not be relayed.
+    /// The received frames cannot be passed on as they are, because they may also contain
+    /// transactions that must not be relayed. So the transactions are encoded again.
     pub(crate) fn relay(
         &self,
         (origin, from): (Incarnation, Incarnation),
@@ -236,8 +250,9 @@ impl LockedState {
     /// has changed since the last call.
     pub(crate) fn update_evictable(&mut self, is_open: bool) -> Option<bool> {
         let rules = self.keyspace.rules();
-        // An eviction is a delete, which reaches every node. So a table that is not open must not
-        // evict: the joining node may be the only one that is short of memory.
+        // An eviction is a delete, which reaches every node. So a table must not evict during its
+        // initial sync, before it is open. This new node may be the only one that is short of
+        // memory, and would delete keys for which all other nodes have enough.
         let is_evictable = rules.evict != Evict::NoEviction
             && is_open
             && if rules.is_ordered { self.table.leads() } else { !self.table.is_paused() };
@@ -245,8 +260,11 @@ impl LockedState {
             .then_some(is_evictable)
     }
 
-    /// Logs a warning for each exceeded budget of merge metadata: at the first discarded item, and
-    /// again whenever their number has grown tenfold.
+    /// Logs a warning if the table has discarded data that a later merge may need.
+    ///
+    /// The table keeps tombstones and similar metadata for nodes that are down, each kind up to a
+    /// memory [`Budget`]. Beyond a budget it discards items. The warning is logged at the first
+    /// discarded item, and again whenever their number has grown tenfold.
     pub(crate) fn warn_of_overruns(&mut self, table: &str) {
         let overruns = self.table.overruns();
         for budget in Budget::ALL {
@@ -290,27 +308,30 @@ impl LockedState {
     }
 }
 
-/// The attached peers of a table, and the ops on their way to them.
+/// The peers that get this node's ops for a table (the *attached* peers), and the ops that are not
+/// yet queued on their links.
 ///
 /// Queueing a packet costs a checksum, and a lock for each link. So all commits under one
 /// acquisition of the table's lock, such as those of 32 pipelined commands, are encoded into one
 /// frame. [`PeerOutbox::take_last_seq`] queues that frame when the writer has finished, and
 /// [`LockedState::before_unlock`] does so after a panic. Without receivers, nothing is encoded.
 pub(crate) struct PeerOutbox {
-    /// The links to all attached peers, sorted by name.
+    /// The links to all peers that replicate the table with this node, sorted by the peer's name.
     links: Vec<Arc<Link>>,
-    /// The links that get this node's ops directly. Followers in other sites are left out, because
-    /// they get the ops through their own leader (rule "Sites").
+    /// The links that get this node's ops directly. In a `zonal` table, the followers in other
+    /// sites (data centres) are left out, because their own site's leader relays the ops to them
+    /// (rule "Sites").
     receivers: Vec<Arc<Link>>,
-    /// The sorted names of all peers. They are shared, because each fully acknowledged write
-    /// returns them.
+    /// The names of the peers in `links`, sorted. A write that all peers have acknowledged returns
+    /// this list to its caller, and the `Arc` saves a copy for each write.
     names: Arc<[String]>,
     /// Ops that are not queued yet.
     ///
     /// Invariant: `outgoing` is empty while the table is unlocked, and when `receivers` changes. So
     /// whatever is queued later on a link, such as the reply to a request, follows these ops.
     outgoing: OpsEncoder,
-    /// Sequence number of the last op since [`PeerOutbox::take_last_seq`].
+    /// Sequence number of the newest op. `None` if there was no op since the last call of
+    /// [`PeerOutbox::take_last_seq`].
     last: Option<u64>,
 }
 
@@ -418,7 +439,8 @@ impl<T> NotifyingLock<T> {
         }
     }
 
-    /// Returns the number of releases that have reported changes.
+    /// Returns how often `before_unlock` has returned true, which means that the content had
+    /// changed.
     pub(crate) fn change_count(&self) -> u64 {
         self.change_count.load(Ordering::Acquire)
     }
@@ -428,7 +450,8 @@ impl<T> NotifyingLock<T> {
         self.inner.wait_for_short_holder();
     }
 
-    /// Waits until a release reports changes. Returns at once if one did since the last call.
+    /// Waits until `before_unlock` returns true at a release of the lock. Returns at once if that
+    /// has happened since the last call.
     pub(crate) async fn changed(&self) {
         self.notify.notified().await;
     }
@@ -481,7 +504,8 @@ impl<T> DerefMut for NotifyingGuard<'_, T> {
     }
 }
 
-/// Blocked clients that compete for the same elements, each with its optional rank. Clients with a
+/// One queue of blocked clients that compete for the same elements. Each client may have a *rank*:
+/// its position among the blocked clients of all nodes, which the leader assigns. Clients with a
 /// rank come first, lowest rank first. The others follow in the order of their arrival.
 type BlockedClients = VecDeque<(Option<u64>, Arc<Notify>)>;
 
@@ -511,8 +535,9 @@ impl KeyWaitQueues {
         );
     }
 
-    /// Removes a client from a queue. If the client was the first, wakes the next one: the leaving
-    /// client may have been woken for an element that it has not taken, or for one of several.
+    /// Removes a client from a queue, and wakes the next client if the removed one was the first.
+    /// Only the first client is woken when elements arrive, and it may leave without having taken
+    /// them all.
     pub(crate) fn leave(&mut self, key: &[u8], number: u64, client: &Arc<Notify>) {
         let Some(queues) = self.0.get_mut(key) else { return };
         let Some(queue) = queues.get_mut(&number) else { return };
@@ -550,8 +575,9 @@ impl KeyWaitQueues {
 
 /// The time by which a table's keys expire. Readers use it without a lock.
 ///
-/// Most tables use the cluster time. A strict table uses the time of its last log entry instead, so
-/// that a key expires at the same position of the log on every node.
+/// Most tables use the cluster time, the wall-clock time on which most nodes agree. A strict table
+/// uses the time of its last log entry instead, so that a key expires at the same position of the
+/// log on every node.
 #[derive(Default)]
 pub(crate) struct TableClock {
     /// True for a strict table.
@@ -562,8 +588,9 @@ pub(crate) struct TableClock {
     reloads: AtomicU64,
     /// The monotonic time at which `RawTable::publish_expiries` last checked for expiries.
     expiries_checked: AtomicU64,
-    /// True while the table still lacks writes that were made while this process was suspended,
-    /// although the node serves again.
+    /// True if this process was suspended, and the table has not yet received all writes that peers
+    /// made meanwhile. The node may already serve clients again. But the missing writes may extend
+    /// TTLs, so the table does not free or report expired keys yet.
     lacks_missed_writes: AtomicBool,
 }
 
@@ -600,12 +627,12 @@ impl TableClock {
         self.expiries_checked.store(monotonic_now.0, Relaxed);
     }
 
-    /// Returns true if the next check for expiries is so late that the process was probably
+    /// Returns true if the periodic check for expired keys is so late that the process was probably
     /// suspended.
     ///
     /// This detects only short suspensions. The node's watchdog notices those of more than
-    /// `longest_unnoticed` milliseconds. A check that is much later than that is ignored, because
-    /// the task that checks may have stopped for good.
+    /// `longest_unnoticed` milliseconds. If the last check is much older than that, the result is
+    /// false, because the task that makes the checks may simply have ended.
     #[inline]
     pub(crate) fn is_expiry_check_late(
         &self,

@@ -5,6 +5,9 @@
 //! time ([`RawTable::apply`]). A node that is too far behind installs a Raft snapshot instead,
 //! between [`RawTable::begin_install`] and [`RawTable::end_install`].
 //!
+//! Keys expire by the time in the last applied entry, the *table's time*, so that they expire at
+//! the same log position on every node.
+//!
 //! The module `strict` drives these steps. They are here because they need the table's lock.
 
 use super::RawTable;
@@ -19,12 +22,14 @@ const ENTRY_BYTES_PER_WRITE: usize = 32;
 /// followers.
 const ENTRY_COPIES: usize = 6;
 
-/// Bytes that a transaction may write, however little memory the budget of clients has left.
+/// Bytes that a transaction may always write, even if the node's memory budget for clients is
+/// nearly used up.
 const MIN_ENTRY_BUDGET: usize = 8 << 20;
 
 impl RawTable {
-    /// Sets the milliseconds by which the table's time is ahead of the cluster time. Takes the
-    /// table's lock. A transaction that has begun keeps the offset that it began with.
+    /// Sets the milliseconds by which the time of the Raft log is ahead of the cluster time, the
+    /// wall-clock time that users see. The two drift apart when the clocks jump. Takes the table's
+    /// lock. A transaction that has begun keeps the offset that it began with.
     pub(crate) fn set_clock_offset(&self, millis: i64) {
         assert!(self.state.clock.follows_log(), "only a strict table has a time of its own");
         let mut locked = self.state.locked.lock();
@@ -41,8 +46,9 @@ impl RawTable {
             || !self.state.records.due(None, time, 1).is_empty()
     }
 
-    /// Starts the log entry of a batch that executes at `time`. The builder appends to `entry`. The
-    /// size of transactions is limited so that all copies of the entry fit into memory.
+    /// Starts the log entry for a batch of requests that the leader executes at `time`. The
+    /// returned builder appends their writes to the buffer `entry`. The size of transactions is
+    /// limited so that all copies of the entry fit into memory.
     pub(crate) fn begin_entry(&self, time: Millis, entry: Vec<u8>) -> LogEntryBuilder<'_> {
         let budget = (self.memory().left_for_clients() / ENTRY_COPIES).max(MIN_ENTRY_BUDGET);
         self.with_writer(|writer| {
@@ -67,8 +73,9 @@ impl RawTable {
         })
     }
 
-    /// Begins to replace the records with those of a Raft snapshot. The result collects the dots
-    /// that the snapshot brings.
+    /// Begins to replace the records with those of a Raft snapshot. The result is for collecting
+    /// the dots of the snapshot's records. [`RawTable::end_install`] then removes all other
+    /// records.
     pub(crate) fn begin_install(&self) -> InstalledDots {
         self.state.clock.note_reload();
         self.peek_core(|table| table.begin_install())

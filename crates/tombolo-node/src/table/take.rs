@@ -9,8 +9,8 @@
 //! # The mechanism
 //!
 //! [`RawTable::take`] keeps the operation in a [`PendingTake`] instead of in the caller's future.
-//! If the caller is dropped, the operation becomes an [`AbandonedTake`], and a background task
-//! finishes it. The value then goes to one of two places:
+//! If the caller's future is dropped, the operation is *abandoned*: it becomes an
+//! [`AbandonedTake`], and a background task finishes it. The value then goes to one of two places:
 //!
 //! - A caller on this node that makes the same operation meanwhile
 //!   [claims](RawTable::claim_abandoned) the value. So the worker's next `pop` gets that very job.
@@ -45,11 +45,15 @@ use tombolo_io::timer;
 type Operation = Pin<Box<dyn Future<Output = Result<AtomicResult, WriteError>> + Send>>;
 
 impl RawTable {
-    /// Returns the value that an identical operation has taken for a caller that was dropped,
-    /// unless the value has been put back. It waits for such operations if they are still running.
+    /// Returns a value that an earlier [`RawTable::take`] of the same `op` has removed from the
+    /// table, but could not deliver because its future was dropped. For example, after a cancelled
+    /// pop, the next pop gets the element here.
+    ///
+    /// It waits for such operations if they are still running. Returns `None` if there is no such
+    /// value, or if the value was already put back into the table.
     pub async fn claim_abandoned(&self, op: &AtomicOp) -> Option<Box<[u8]>> {
-        // A guarded handle must not get the value, which may come from a record that the guard
-        // protects.
+        // A guarded handle cleans up after a node that went down, and must not remove that node's
+        // newer records. The abandoned value may come from such a record, so do not hand it out.
         if self.guard().is_some() && is_undoable(op) {
             return None;
         }
@@ -80,8 +84,10 @@ impl RawTable {
     }
 
     /// Executes `ops` on the leader, and returns the result of the first. A timeout of the
-    /// acknowledgements is ignored, because the caller must not lose a value that was removed. If
-    /// the first operation expects a certain value and has written, that value is the result.
+    /// acknowledgements is ignored, because the caller must not lose a value that was removed.
+    ///
+    /// If the first operation has the condition `Expect::Value(v)` and has made its write, the
+    /// result contains `v`, the value that it has taken.
     pub async fn first_result(
         &self,
         ops: &[AtomicOp],
@@ -91,8 +97,8 @@ impl RawTable {
         let committed = self.operate(ops, Order::Leader, ack, timeout).await?;
         let is_written = !committed.acked.is_ok_and(|acked| acked.receipt.is_none());
         match (committed.output.into_iter().next().ok_or(WriteError::Lost)?, &ops[0].expect) {
-            // If the operation succeeded without a write, a guard has protected the record, and
-            // nothing was taken.
+            // The operation can succeed without a write if this handle is guarded, and the guard
+            // protects the record from clean-up. Nothing was taken then.
             (AtomicResult::Done(_), Expect::Value(value)) => {
                 Ok(AtomicResult::Done(is_written.then(|| value.clone())))
             }
@@ -100,8 +106,11 @@ impl RawTable {
         }
     }
 
-    /// Puts an abandoned value back, unless a caller claims it first. Retries as long as the errors
-    /// are temporary, and say for certain that nothing was written.
+    /// Writes a value back to the table, after it was taken for a caller whose future has been
+    /// dropped. Does nothing if a later caller gets the value first, through
+    /// [`RawTable::claim_abandoned`].
+    ///
+    /// It retries after errors that are temporary, and that guarantee that nothing was written.
     async fn put_back(&self, abandoned: &AbandonedTake) {
         use WriteError::{MemoryFull, NoLeader, NoMajority, NotReady, Paused};
         loop {
@@ -111,12 +120,14 @@ impl RawTable {
                 Ok(()) | Err(WriteError::TableDropped) => return,
                 Err(MemoryFull | NoLeader | NoMajority(_) | NotReady | Paused) => {}
                 Err(WriteError::Refused(Refused::Memory | Refused::Contended)) => {}
-                // After an uncertain attempt, a second one could give an element to two callers.
+                // The write may have taken effect, so do not retry. The element could end up in the
+                // list twice, and be handed to two callers.
                 Err(error) => return self.report_loss(abandoned, &error),
             }
             *slot = Some(taken);
-            // Unlock between attempts, so that a caller can claim the value. If the memory is full,
-            // only such workers can free some.
+            // Unlock between attempts, so that a later caller can get the value directly. If the
+            // memory is full, putting the value back keeps failing, and only callers that consume
+            // elements can free memory.
             drop(slot);
             timer::sleep(PUT_BACK_RETRY_DELAY).await;
         }
@@ -140,8 +151,8 @@ impl RawTable {
                 let expire = Edit::Expire(Expiry::KeepOr(left));
                 vec![when(Expect::Anything, push), when(Expect::Anything, expire)]
             }
-            // Restore the value only if the key is still absent. A newer write would have replaced
-            // it anyway.
+            // Restore the value only if the key is still absent. If somebody has written the key
+            // since, that write would have replaced the value anyway.
             (_, expires) => vec![when(Expect::Absent, Edit::Put { value, expiry: expires.into() })],
         };
         self.first_result(&ops, Ack::Local, PUT_BACK_TIMEOUT).await.map(drop)
@@ -178,7 +189,8 @@ impl PendingTake {
     }
 }
 
-/// Abandons an operation when its caller's future is dropped.
+/// Hands a running operation over to a background task when the caller's future is dropped, so that
+/// the value which the operation takes is not lost.
 struct AbandonOnDrop {
     take: Arc<PendingTake>,
     /// The operation's number in [`PendingTakes`]. `None` if its value cannot be put back, so that
@@ -188,8 +200,8 @@ struct AbandonOnDrop {
 
 impl Drop for AbandonOnDrop {
     fn drop(&mut self) {
-        // Abandon before unregistering, so that a node that shuts down always finds the operation
-        // in one of the two lists.
+        // Add the operation to the abandoned ones before removing it from the running ones, so that
+        // a node that shuts down always finds it in one of the two lists.
         self.take.abandon();
         if let Some(number) = self.number {
             self.take.table.node().abandoned_takes.remove_pending(number);
@@ -218,7 +230,8 @@ impl AbandonableOperation for PendingTake {
             }
             drop(result);
             if is_undoable(&abandoned.op) {
-                // Use a handle without a guard, because a guard could refuse the write.
+                // `lend` returns a handle without the guard of a clean-up callback. Such a guard
+                // restricts writes, and could refuse this one.
                 table.lend().put_back(&abandoned).await;
             } else {
                 // Drop the handle before the wait, because it would keep the node running.
@@ -241,14 +254,17 @@ struct TakenValue {
 struct AbandonedTake {
     table: TableId,
     op: AtomicOp,
-    /// The value, until it is claimed or put back. The mutex is locked while the operation runs,
-    /// and during each attempt to put the value back. It is fair, so a claimant that has waited for
-    /// the operation comes before the first attempt.
+    /// The value, until a later caller gets it or it is put back into the table.
+    ///
+    /// The mutex is locked while the operation runs, and during each attempt to put the value back.
+    /// It is fair, so a caller that already waits for the value gets it before the first such
+    /// attempt.
     taken: Arc<FairMutex<Option<TakenValue>>>,
-    /// Held by the one caller that waits for `taken`. Other callers skip this entry, so a claimant
-    /// whose future is not polled cannot block them.
+    /// Held by the one caller that waits for the value in `taken`. Other callers skip this
+    /// operation instead of queueing behind that caller, whose future might never be polled again.
     claimant: FairMutex<()>,
-    /// Cancelled once `taken` is known to stay empty.
+    /// Fires once there is no value left to hand out: the operation has taken nothing, or a later
+    /// caller has received the value.
     emptied: CancellationToken,
 }
 
@@ -260,8 +276,8 @@ trait AbandonableOperation: Send + Sync {
     fn abandon(&self);
 }
 
-/// The running operations whose values can be put back, so that a shutdown can abandon them in
-/// time.
+/// The running pops and deletes of a node. A shutdown hands them over to background tasks while the
+/// node still runs, so that their values can be put back into their tables.
 #[derive(Default)]
 struct PendingTakes {
     by_number: BTreeMap<u64, Arc<dyn AbandonableOperation>>,
@@ -269,7 +285,8 @@ struct PendingTakes {
     is_closed: bool,
 }
 
-/// The abandoned operations of a node, and the running ones that may still be abandoned.
+/// A node's operations that take a value out of a table, such as pops. It has those whose caller's
+/// future was dropped (the *abandoned* ones), and the running ones to which that may still happen.
 #[derive(Default)]
 pub(crate) struct AbandonedTakes {
     /// The abandoned operations on each key, oldest first.
@@ -292,16 +309,18 @@ impl AbandonedTakes {
         self.pending.lock().by_number.remove(&number);
     }
 
-    /// Abandons all running operations, and refuses new ones. A shutdown calls this early, because
-    /// a future that is dropped after the node has stopped could not put its value back.
+    /// Takes all running operations from their callers, so that background tasks put their values
+    /// back, and refuses new operations. A shutdown calls this early, because a future that is
+    /// dropped after the node has stopped could not put its value back.
     pub(crate) fn abandon_pending(&self) {
         let closed = PendingTakes { is_closed: true, ..PendingTakes::default() };
         let pending = std::mem::replace(&mut *self.pending.lock(), closed);
         pending.by_number.values().for_each(|take| take.abandon());
     }
 
-    /// Registers an abandoned operation that is still running. Returns it with the locked slot for
-    /// its value.
+    /// Registers an operation that is still running, but whose caller's future was dropped. Returns
+    /// the new entry, and the lock on its `taken` field. Store the operation's value through that
+    /// lock.
     fn add(
         &self,
         table: TableId,
@@ -333,11 +352,12 @@ impl AbandonedTakes {
         self.by_key.lock().values().flatten().any(|abandoned| matches(&abandoned.op))
     }
 
-    /// Waits for the abandoned operations that equal `op`, oldest first, and returns the first
-    /// value that has not been put back.
+    /// Finds the operations that equal `op` and whose callers were dropped. Waits for each, oldest
+    /// first, and returns the first value that has not been put back into the table.
     ///
-    /// So a loop that keeps dropping its futures still gets the elements of a list in order. It
-    /// also makes progress even if none of its futures lives for a full round trip.
+    /// Suppose that a loop calls `pop` with a short timeout, and so keeps dropping its futures.
+    /// Thanks to this method, the loop still gets the elements of a list in order. That works even
+    /// if the timeout is shorter than a round trip to the leader.
     async fn claim_abandoned(&self, table: TableId, op: &AtomicOp) -> Option<TakenValue> {
         let of_key = self.by_key.lock().get(&op.key)?.clone();
         for abandoned in
@@ -359,7 +379,8 @@ fn is_undoable(op: &AtomicOp) -> bool {
     matches!(op.edit, Edit::Pop(_) | Edit::Delete)
 }
 
-/// Returns true if values may still have to be put back.
+/// Returns true if a pop or delete was cancelled, and its value may still have to be put back into
+/// its table.
 pub(crate) fn is_putting_back(abandoned_takes: &AbandonedTakes) -> bool {
     abandoned_takes.any(is_undoable)
 }

@@ -25,9 +25,11 @@ pub(crate) struct WorkLists {
     pub(crate) gc_due: WorkList,
     /// Tables with collections or client leases, which have their own garbage collection.
     pub(crate) collection_gc_due: WorkList,
-    /// Tables whose keys were used, for the next report of key usage to the peers.
+    /// Tables whose keys were used, for the next report of key usage to the peers, whose eviction
+    /// policies need it.
     pub(crate) keys_used: WorkList,
-    /// Tables with writers that wait for acknowledgements, and may not have set a timer yet.
+    /// Tables with writers that wait for acknowledgements. Such writers start without a timer, and
+    /// a periodic task makes those that wait for long set one for their timeout.
     pub(crate) awaiting_acks: WorkList,
     /// Tracks the large transactions that currently lock a table.
     pub(crate) long_locks: LongSteps,

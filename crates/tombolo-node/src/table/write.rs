@@ -45,12 +45,23 @@
 //! three steps; the leader's side; and the lock under which every commit happens. The two kinds of
 //! batch, [`TransactionBatch`] and [`RawBatch`], come last.
 //!
+//! # Terms
+//!
+//! - A *procedure* is a function that is registered under a name, so that a request can name it.
+//! - A *conflict function* is the application's own code that merges concurrent values of a key.
+//! - A *bag* is a table in which each key has several values, called *objects*: see `bag.rs`.
+//! - A *receipt* is the public form of a dot. It identifies a write in order to wait for its
+//!   acknowledgements.
+//! - A *guarded* handle belongs to a callback that cleans up after a peer that went down. It cannot
+//!   change the records that the peer has written since: see `apply_guard`.
+//!
 //! # Invariants
 //!
 //! - Only `WriteAccess::route` (`access/mod.rs`) decides whether a write may run locally. It reads
 //!   atomics that may be stale, so the commit checks the leader lease again under the table's lock.
-//! - A step that passes a write on has written nothing, so a write takes effect at most once. If a
-//!   reply is lost, the caller gets [`WriteError::Uncertain`], and no further step is tried.
+//! - A step hands a write to the next step only if it has written nothing, so a write takes effect
+//!   at most once. If the leader's reply is lost, the caller gets [`WriteError::Uncertain`], and no
+//!   further step is tried.
 //! - A local write on the leader never overtakes a request that waits in the leader's sequencer.
 //! - The table's lock is never held across an `await`. A commit queues its ops on all links before
 //!   it releases the lock, so peers receive the writes of this node in commit order.
@@ -99,8 +110,9 @@ const PREFETCHED_KEYS: usize = 64;
 /// Number of writes above which a commit is expected to lock its table for milliseconds.
 const LONG_LOCK_WRITES: usize = 4_096;
 
-/// Number of bytes that take about as long to write as one small record. It converts the size of a
-/// commit to the unit of [`LONG_LOCK_WRITES`].
+/// Number of bytes that take about as long to write as one small record. A commit's size is divided
+/// by this number, and added to its count of writes, before that count is compared with
+/// [`LONG_LOCK_WRITES`].
 const BYTES_PER_WRITE: usize = 4_096;
 
 // The public methods. Most of them only check their arguments and describe the write, and leave the
@@ -163,8 +175,8 @@ impl RawTable {
         self.put_record(key, value, expires)
     }
 
-    /// Deletes a key. In a bag, it deletes all objects of the key. Returns `None`, and sends
-    /// nothing to the peers, if the key did not exist. The errors are those of
+    /// Deletes a key. In a bag, where a key has several values, it deletes all of them. Returns
+    /// `None`, and sends nothing to the peers, if the key did not exist. The errors are those of
     /// [`RawTable::insert`].
     pub fn remove(&self, key: &[u8]) -> Result<Option<Receipt>, WriteError> {
         self.check(key.len())?;
@@ -187,8 +199,8 @@ impl RawTable {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call makes all of its writes or none. Its result is lost, also a value that it has
-    /// removed.
+    /// If the future is dropped, all of the writes take effect or none. The result is lost,
+    /// including any value that the call has removed from the table, such as a popped element.
     pub async fn write(
         &self,
         ops: &[AtomicOp],
@@ -218,8 +230,8 @@ impl RawTable {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call makes all of its writes or none. Its result is lost, also a value that it has
-    /// removed.
+    /// If the future is dropped, all of the writes take effect or none. The result is lost,
+    /// including any value that the call has removed from the table, such as a popped element.
     pub async fn write_atomic(
         &self,
         op: AtomicOp,
@@ -241,8 +253,8 @@ impl RawTable {
     ///
     /// If the leader lacks the procedure but this node has it, the procedure runs on a thread of
     /// this node, under the rules of [`RawTable::transaction`]. It may then run several times. A
-    /// [guarded](crate::NodeDownEvent::guarded) table always runs procedures in this way, so it can
-    /// call only those of its own node.
+    /// handle from [`NodeDownEvent::guarded`](crate::NodeDownEvent::guarded) always runs procedures
+    /// in this way, so it can call only those that are registered on this node.
     ///
     /// # Errors
     ///
@@ -250,8 +262,8 @@ impl RawTable {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call makes all of its writes or none. Its result is lost, also a value that it has
-    /// removed.
+    /// If the future is dropped, all of the writes take effect or none. The result is lost,
+    /// including any value that the call has removed from the table, such as a popped element.
     pub async fn call(
         &self,
         call: Call<'_>,
@@ -261,8 +273,9 @@ impl RawTable {
         self.must_not_be_typed()?;
         call.unless_changed.iter().try_for_each(|watch| watch.check_decided())?;
         let procedures = self.engine().procedures();
-        // A long procedure or a conflict resolver would block this thread, and only the leader's
-        // sequencer validates watched keys.
+        // Run the call on this thread only in the simple case. A long procedure, or the
+        // application's function for merging conflicts, would block the thread. And only the
+        // leader's request queue (the sequencer) checks that the watched keys are unchanged.
         let may_run_locally = !call.long
             && !self.rules().has_function
             && call.unless_changed.is_empty()
@@ -296,8 +309,8 @@ impl RawTable {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call makes all of its writes or none. Its result is lost, also a value that it has
-    /// removed.
+    /// If the future is dropped, all of the writes take effect or none. The result is lost,
+    /// including any value that the call has removed from the table, such as a popped element.
     pub async fn transaction<R, E: From<WriteError>>(
         &self,
         ack: Ack,
@@ -314,11 +327,12 @@ impl RawTable {
     ///
     /// No other write comes between the transaction's reads and writes. Readers on every node see
     /// all of its changes or none, with the exceptions that [`RawBatch`](crate::RawBatch) lists. In
-    /// a bag, the transaction sees each key as a set of objects.
+    /// a bag, where a key has several values, the transaction sees each key as a Redis set of them.
     ///
     /// `run` blocks every other writer of the table, and must use the table only through the
-    /// transaction. If the table has a conflict function, `run` is first tried without the lock,
-    /// and is called again if a key that it has read changes meanwhile.
+    /// transaction. If the table merges conflicts with a function of the application, `run` is
+    /// first tried without the lock, and is called again if a key that it has read changes
+    /// meanwhile.
     ///
     /// # Errors
     ///
@@ -371,7 +385,8 @@ impl RawTable {
         self.submit(WriteRequest { order, run, may_run_locally: true, remote }, ack, timeout).await
     }
 
-    /// Writes encoded pieces of a backup to the table, as one transaction.
+    /// Restores a part of a backup to the table, as one transaction. `pieces` has the saved keys of
+    /// that part, in the encoding that `tombolo_data::saved::restore` reads.
     pub(crate) async fn restore_pieces(
         &self,
         pieces: &[u8],
@@ -424,24 +439,32 @@ impl TransactionBatch<'_> {
 pub struct WriteRequest<'a, F, R> {
     /// [`Order::Leader`] if the write needs the leader even in an `eventual` table.
     order: Order,
-    /// Makes the write in a transaction on this node, in step 1 or 3. It may be called repeatedly.
+    /// Makes the write in a transaction on this node: either to commit it here, or to propose its
+    /// reads and writes to the leader. It may be called repeatedly.
     run: F,
-    /// False if `run` must not run under the table's lock, so that step 1 is skipped.
+    /// False if `run` must not run under the table's lock. `submit` then does not try to commit the
+    /// write directly on this node, but forwards or proposes it.
     may_run_locally: bool,
-    /// The write as a message that the leader can execute in step 2. `None` for a closure.
+    /// The same write as a message that can be forwarded to the leader. `None` for a closure, which
+    /// cannot be sent.
     remote: Option<RemoteCall<'a, R>>,
 }
 
 impl<F, R> WriteRequest<'static, F, R> {
-    /// Describes a short, trusted closure, which may run under the table's lock. A closure cannot
-    /// be sent, so it is proposed if it cannot run locally.
+    /// Describes a write by a closure that is known to be short, and so may run under the table's
+    /// lock.
+    ///
+    /// A closure cannot be sent. If the write needs a leader on another node, the closure is
+    /// *proposed*: this node runs it, and the leader validates its reads and commits its writes.
     #[inline]
     pub fn closure(order: Order, run: F) -> Self {
         WriteRequest { order, run, may_run_locally: true, remote: None }
     }
 
-    /// Describes a closure of the application. It may be slow or use the table in other ways, so it
-    /// never runs under the table's lock, and is proposed even if this node is the leader.
+    /// Describes a write by a closure of the application. Such a closure may be slow or use the
+    /// table in other ways, so it never runs under the table's lock. Even on the leader it runs
+    /// optimistically: its reads are validated at the commit, and it runs again if they have
+    /// changed.
     #[inline]
     pub fn optimistic(run: F) -> Self {
         WriteRequest { order: Order::Leader, run, may_run_locally: false, remote: None }
@@ -474,7 +497,7 @@ impl<'a> CallBody<'a> {
     }
 }
 
-/// Decodes the leader's reply to operations or to a restore.
+/// Decodes the leader's reply to [`CallBody::Operations`] or [`CallBody::Restore`].
 fn decode_results(reply: Arc<[u8]>) -> Result<Vec<AtomicResult>, WriteError> {
     Ok(data::Call::results(&reply).ok_or(WriteError::Lost)??)
 }
@@ -500,9 +523,10 @@ impl RawTable {
     /// that `ack` requires, have the write. `timeout` limits the waits for a leader and for
     /// acknowledgements.
     ///
-    /// It tries three steps in order: run the write locally, forward it to the leader, or propose
-    /// its result to the leader. A timeout of the acknowledgements is not an error here, because
-    /// the write has taken effect: see `Committed::acknowledged`.
+    /// It tries three steps in order: run the write locally, forward it to the leader, or run it
+    /// here without a commit and have the leader validate and commit its writes (a *proposal*). A
+    /// timeout of the acknowledgements is not an error here, because the write has taken effect:
+    /// see `Committed::acknowledged`.
     pub async fn submit<F, R, E>(
         &self,
         mut request: WriteRequest<'_, F, R>,
@@ -514,8 +538,10 @@ impl RawTable {
         E: From<WriteError>,
     {
         if request.may_run_locally {
-            // A write with a remote form runs only Tombolo's own operations or a short procedure,
-            // so it may edit keys in place. A bare closure may call back into the application.
+            // A write that can also be sent as a message (`remote`) runs only Tombolo's own
+            // operations or a short procedure. It may therefore edit keys in place, which makes
+            // their readers wait. A closure must not, because it may call back into the
+            // application.
             let locking =
                 if request.remote.is_some() { Locking::EditInPlace } else { Locking::UnderLock };
             let claim = (self.route(request.order) != Route::Leader).then(|| self.claim_flush(ack));
@@ -534,8 +560,10 @@ impl RawTable {
         Box::pin(self.propose(request, reason, ack, timeout)).await
     }
 
-    /// Takes only step 1 of [`RawTable::submit`], for a caller that cannot wait. Returns the
-    /// receipt of the last write, if there was any, and the output of `run`.
+    /// Runs a write on this node, for a caller that cannot wait. Where [`RawTable::submit`] would
+    /// send the write to the leader, this fails with [`WriteError::NotLeader`] or
+    /// [`WriteError::Paused`]. Returns the receipt of the last write, if there was any, and the
+    /// output of `run`.
     #[inline]
     pub fn try_submit<R, E: From<WriteError>>(
         &self,
@@ -565,7 +593,8 @@ impl RawTable {
         Ok(())
     }
 
-    /// Checks that the table is open, and that the node has not stopped.
+    /// Checks that the table accepts writes: it has finished its initial sync and was not dropped,
+    /// and the node has not stopped.
     #[inline]
     pub(super) fn check_writable(&self) -> Result<(), WriteError> {
         if !self.is_writable() {
@@ -586,7 +615,8 @@ impl RawTable {
 pub enum LocalOutcome<R> {
     /// The write has committed. There is no receipt if it changed nothing.
     Committed(Option<Receipt>, R),
-    /// Nothing was written. The write must go through the leader's sequencer.
+    /// Nothing was written. The write must be sent to the leader's queue of requests, even if this
+    /// node is the leader.
     Forward(ForwardReason),
 }
 
@@ -603,9 +633,11 @@ pub enum ForwardReason {
 impl TransactionBatch<'_> {
     /// Runs a transaction on the calling thread and commits it, unless it must go to the leader.
     ///
-    /// The route is checked twice: first without the lock, which is cheap, and then by `admit`
-    /// under the lock, which is reliable. `locking` is the caller's preference. A table with a
-    /// conflict function overrides it, because that function must not run under the lock.
+    /// Whether the write may run here is checked twice: first without the lock, which is cheap, and
+    /// then by the closure `admit` under the lock, which is reliable.
+    ///
+    /// `locking` is ignored if the table merges conflicts with a function of the application. That
+    /// function may be slow, so the transaction then avoids the lock.
     #[inline]
     fn run_locally<R, E: From<WriteError>>(
         &mut self,
@@ -630,7 +662,8 @@ impl TransactionBatch<'_> {
             _ => Err(E::from(WriteError::from(refusal))),
         };
         let admit = |writer: &Writer<'_, '_>| {
-            // A request may have entered the sequencer while this thread waited for the lock.
+            // A request may have entered the leader's queue while this thread waited for the lock.
+            // This write must not overtake that request.
             let must_queue = table.state.access.route(rules, order) == Route::Leader;
             writer.may_write(order).err().or(must_queue.then_some(Refusal::NotLeader)).map(refuse)
         };
@@ -675,7 +708,8 @@ impl TransactionBatch<'_> {
 }
 
 impl RawTable {
-    /// Writes one record. `key` is the key in the store, which in a bag is a composite key. Unlike
+    /// Writes one record. `key` is the key in the store. In a bag, where a key has several values,
+    /// get the stored key and value from [`RawTable::record_of_object`]. Unlike
     /// [`RawTable::insert`], this checks neither the table's kind nor its encoding.
     #[inline]
     pub fn put_record(
@@ -726,8 +760,9 @@ impl RawTable {
         })
     }
 
-    /// The slow variant of [`RawTable::put_strings`] for a guarded handle. Only a transaction can
-    /// apply the guard.
+    /// The slow variant of [`RawTable::put_strings`], for a handle whose guard protects some
+    /// records from its writes: see [`RawTable::apply_guard`]. The fast path cannot check a guard,
+    /// so this uses a transaction.
     #[cold]
     fn put_strings_guarded<'c>(
         &self,
@@ -757,7 +792,8 @@ impl RawTable {
         }
     }
 
-    /// Makes `transaction` leave a key alone if `guard` protects any of the key's versions.
+    /// Makes `transaction` skip its writes to each key that has a version which `guard` protects.
+    /// Those are the versions that a node may have written after it was declared down.
     #[cold]
     fn protect_new_records(&self, guard: Arc<CleanupGuard>, transaction: &mut Transaction<'_>) {
         let records = self.state.records.clone();
@@ -773,11 +809,12 @@ impl RawTable {
 
 // Step 2: have the leader execute the write.
 
-/// The result of step 2.
+/// The result of [`RawTable::forward`], the attempt to have the leader execute a write.
 enum ForwardOutcome<R> {
     /// The leader has executed the write.
     Committed(Committed<R>),
-    /// Nothing was written. This node has to run the write, and propose the result.
+    /// Nothing was written. This node has to run the write itself without committing it, and send
+    /// its reads and writes to the leader: see [`RawTable::propose`].
     Propose(ProposalReason),
 }
 
@@ -786,7 +823,8 @@ enum ForwardOutcome<R> {
 enum ProposalReason {
     /// The write is a closure, which cannot be sent.
     Closure,
-    /// The handle has a guard, and only this node knows which records the guard protects.
+    /// The write comes from a callback that cleans up after a node that went down, and must leave
+    /// that node's newer records alone. Only this node's guard knows which records those are.
     Guarded,
     /// The application has not registered the procedure on the leader.
     LeaderLacksProcedure,
@@ -804,11 +842,12 @@ enum LeaderReply {
 }
 
 impl RawTable {
-    /// Sends a write to the leader for execution, or returns the reason why it must be proposed.
+    /// Sends a write to the leader for execution, or returns the reason why the leader cannot
+    /// execute it. The caller then falls back to [`RawTable::propose`].
     ///
     /// Concurrent calls of plain operations share one request if they can, which saves most of the
-    /// cost of forwarding: see `engine/forwarding.rs`. Only the engine offers that, so a strict
-    /// table sends each call by itself.
+    /// cost of forwarding: see `engine/forwarding.rs`. The Raft back end cannot share requests, so
+    /// a strict table sends each call by itself.
     async fn forward<R>(
         &self,
         remote: Option<&RemoteCall<'_, R>>,
@@ -852,11 +891,12 @@ impl RawTable {
         }
     }
 
-    /// Sends a call to the leader's sequencer, which may be on this node, and waits for the reply.
+    /// Sends a call to the leader's queue of requests, which may be on this node, and waits for the
+    /// reply.
     ///
-    /// This is the only place where the write path chooses between the sequencer's two back ends.
-    /// Both deliver a reply only once this node has the write, so the caller can read its own
-    /// write.
+    /// This is the only place where the write path chooses between Raft, for a strict table, and
+    /// the engine, for any other. Both deliver a reply only once this node has the write, so the
+    /// caller can read its own write.
     async fn send_to_leader(
         &self,
         call: data::Call<'_>,
@@ -905,7 +945,8 @@ impl RawTable {
     }
 
     /// Returns the acknowledgements of a write that the leader has made. The leader collects them
-    /// before it replies, so this node waits only in the two cases that the leader cannot finish.
+    /// before it replies, so this node normally does not wait. It waits only for [`Ack::Stable`],
+    /// and for an [`Ack::Count`] that needs more nodes than have acknowledged to the leader.
     async fn acknowledged_after_reply(
         &self,
         ExecutedReply { dot, by, missing, .. }: ExecutedReply,
@@ -927,7 +968,8 @@ impl RawTable {
         let remaining = match ack {
             // The leader has waited for its linked peers, but not until the write is stable.
             Ack::Stable => timeout,
-            // The leader has too few peers, and has already spent four fifths of the timeout.
+            // Too few nodes had acknowledged when the leader replied. The leader has already waited
+            // for four fifths of the timeout, so wait only for the last fifth.
             Ack::Count(needed) if 1 + by.len() < needed => timeout / 5,
             _ => return Ok(Acked { by, receipt: Some(receipt) }),
         };
@@ -965,8 +1007,9 @@ impl RawTable {
                 }
                 _ => self.run_uncommitted(&mut request.run)?,
             };
-            // A failed run is proposed too, without writes. Its error may come from a stale read,
-            // and counts only once the leader has validated the reads.
+            // Send the reads to the leader even if `run` has failed, without any writes. The error
+            // may be caused by an outdated value on this node, so it is returned only once the
+            // leader has confirmed that the reads are current.
             let mut buffer = Vec::new();
             let proposal = data::Call::of_proposal(rw_set, &mut buffer);
             match self.send_to_leader(proposal, ack, timeout).await? {
@@ -1031,7 +1074,8 @@ impl RawTable {
     }
 }
 
-// The leader's side of steps 2 and 3. The sequencer calls it for one request at a time.
+// The leader's side of forwarded and proposed writes. The leader's queue (`leader/mod.rs`) calls
+// these methods for one request at a time.
 
 /// A request that has reached the head of the leader's queue, with all that is needed to run it.
 pub(crate) struct Execution<'a> {
@@ -1044,8 +1088,9 @@ pub(crate) struct Execution<'a> {
 }
 
 impl RawTable {
-    /// Executes a forwarded write or a proposal on the leader. It does so only if this node still
-    /// holds its leader lease, and has not executed the request before.
+    /// Executes a request on the leader: a forwarded write, or the reads and writes of a
+    /// transaction that the requester has run. It does so only if this node still has its
+    /// followers' permission to lead (the leader leases), and has not executed the request before.
     ///
     /// A short call runs under the table's lock. A long call runs optimistically, so that the
     /// writes of peers can be applied meanwhile.
@@ -1069,13 +1114,14 @@ impl RawTable {
                 Ok(output) => {
                     let served = cancelled()
                         .or_else(|| writer.commit_request(request, call, rw_set, output));
-                    // `is_wanted` also reports progress, so that a slow commit is not mistaken for
-                    // a hung call.
+                    // Call `is_wanted` only for its side effect, which is to report that the job
+                    // makes progress. Otherwise a slow commit could be mistaken for a hung call.
                     is_wanted();
                     served
                 }
-                // The requester will run the call itself and propose it, as it does for a short
-                // call.
+                // The call needs the application's function for merging conflicts. After this
+                // refusal, the requester runs the call on its own replica and proposes the result.
+                // Short calls are handled in the same way.
                 Err(UnresolvedConflict) => {
                     Some(ServeResult::Reply(Reply::Refused(Refused::UnresolvedConflict)))
                 }
@@ -1083,9 +1129,9 @@ impl RawTable {
         )
     }
 
-    /// Cancels a long request that has made no progress, so that it can never commit. Returns false
-    /// if the request has made progress, or if the table is locked, because the request may then be
-    /// committing.
+    /// Cancels a long request that seems to hang, so that it can never commit. Returns false, and
+    /// cancels nothing, if the request has made progress since the last poll. It also returns false
+    /// if the table is locked, because the request may be committing right now.
     pub(crate) fn cancel_if_idle(&self, job: &JobProgress) -> bool {
         self.state.locked.try_lock_for(Duration::ZERO).is_some_and(|_locked| job.cancel_if_idle())
     }
@@ -1101,7 +1147,8 @@ pub(crate) type Writer<'w, 'r> = tombolo_data::Writer<'w, 'r, ConcurrentStore>;
 struct WriteTime {
     /// The table's time, by which the writes get their timestamps and keys expire.
     now: Millis,
-    /// True if the process was suspended, and does not know yet whether it is still the leader.
+    /// True if the process was suspended for so long that its peers may have elected another
+    /// leader. It must not act as the leader until they have replied again.
     has_stalled: bool,
 }
 
@@ -1115,8 +1162,9 @@ enum Locking {
     /// The transaction runs under the lock, and buffers its writes until the commit. Readers do not
     /// wait.
     UnderLock,
-    /// The transaction runs without the lock if it can. It is short, but may call the application's
-    /// conflict function, which may be slow.
+    /// The transaction runs without the lock if it can. It is short, but may read a key with
+    /// concurrent values. That calls the application's function for merging them, which may be
+    /// slow.
     AvoidForResolver,
     /// The transaction runs without the lock if it can, because it may take long, like a Lua
     /// script.
@@ -1215,11 +1263,13 @@ impl RawTable {
         }
     }
 
-    /// Locks the table, and calls `step` with its writer. Afterwards, evicts the keys of other
-    /// tables that were chosen to free memory for the writes.
+    /// Locks the table, and calls `step` with its writer.
     ///
-    /// This does not check the route. Callers that need no route, such as eviction and the Raft
-    /// log, use it directly.
+    /// If memory is short, the writes may choose keys of other tables for eviction. Those keys are
+    /// evicted after this table's lock is released.
+    ///
+    /// This does not check whether the write should go to the leader. Only callers that need no
+    /// such check use it directly, such as eviction and the code that applies the Raft log.
     #[inline]
     pub(crate) fn with_writer<'r, R>(&'r self, step: impl FnOnce(&mut Writer<'_, 'r>) -> R) -> R {
         let mut locked = self.state.locked.lock();
@@ -1275,7 +1325,8 @@ impl RawTable {
     }
 
     /// Completes the writes since the table was locked: queues their ops on the links, records them
-    /// in the `AckTracker`, and schedules a flush. Does nothing if there was no write.
+    /// in the `AckTracker`, and schedules a flush of the links to their sockets. Does nothing if
+    /// there was no write.
     #[inline]
     fn finish_writes(&self, locked: &mut LockedState) {
         let (table, keyspace, peers) = locked.split_for_write();
@@ -1292,8 +1343,9 @@ impl RawTable {
     /// Runs a `step` that locks the table for `writes` writes with `bytes` bytes in total. The
     /// caller must hold no lock.
     ///
-    /// A step that will take long runs in `block_in_place`, and marks the table as congested, so
-    /// that other tasks can wait for it without blocking their threads.
+    /// If these numbers predict a long step, it runs in `block_in_place`, and the table reports
+    /// [`RawTable::is_congested`] meanwhile. Other tasks can then await the end of the step,
+    /// instead of blocking their threads on the lock.
     pub(crate) fn track_long_lock<R>(
         &self,
         writes: usize,
@@ -1308,8 +1360,9 @@ impl RawTable {
         }
     }
 
-    /// Returns the memory pressure that applies to this node's writes to the table. There is none
-    /// after [`RawTable::accept_writes_when_full`].
+    /// Returns how close the node is to its memory limit, which decides whether writes evict keys
+    /// or are refused. After [`RawTable::accept_writes_when_full`], the result is always
+    /// `MemoryPressure::None`.
     #[inline]
     pub(crate) fn pressure(&self) -> MemoryPressure {
         let is_exempt = self.state.access.writes_when_full();
@@ -1337,20 +1390,22 @@ impl RawTable {
 /// table. The caller must bound that time, and must unlock the batch before it waits, or uses any
 /// table in another way.
 ///
-/// Invariant: no transaction sees a write that was made at a later time than its own. While the
-/// batch holds the lock, nobody else writes. Without the lock, the batch reads the clock again
-/// whenever the table has changed.
+/// Invariant: although the batch reuses a reading of the clock, a transaction never sees a write
+/// that was made after the transaction's own time. While the batch holds the lock, nobody else
+/// writes. Without the lock, the batch reads the clock again whenever the table has changed.
 pub struct TransactionBatch<'t> {
     table: &'t RawTable,
     rules: TableRules,
     /// The table's lock, with the time at which it was taken.
     lock: Option<(NotifyingGuard<'t, LockedState>, WriteTime)>,
-    /// The table's time for reads that run without the lock.
+    /// The time against which reads check expiries while the batch does not hold the lock.
     read_time: Millis,
-    /// The version of the records just before `read_time` was read from the clock. `read_time` may
-    /// be reused while the records still have this version. `None` if it must not be reused.
+    /// The store's change counters just before `read_time` was read from the clock. While the
+    /// counters stay the same, nothing was written, and the next read may reuse `read_time`. `None`
+    /// if the next read must read the clock again.
     read_version: Option<RecordsVersion>,
-    /// The seed of the latest read's random numbers, or 0 before the first read.
+    /// The random seed that the latest read got, for commands such as `SRANDMEMBER`. It is 0 before
+    /// the first read.
     seed: u64,
 }
 
@@ -1459,8 +1514,8 @@ impl<'t> TransactionBatch<'t> {
         result
     }
 
-    /// Returns the rules, time and random seed for the next read. `version` is the current version
-    /// of the records.
+    /// Returns the rules, time and random seed for the next read. `version` has the store's current
+    /// change counters. If they show a write since the last read, the clock is read again.
     #[inline]
     pub(crate) fn next_read_context(&mut self, version: RecordsVersion) -> TransactionContext {
         // The read may call the application's conflict function, which must not run under the lock.
@@ -1482,8 +1537,10 @@ impl<'t> TransactionBatch<'t> {
         // The seed serves commands such as `SRANDMEMBER`, for which the clock is random enough.
         self.seed = self.seed.max(nanos);
         if let Some(log_time) = self.table.state.clock.log_time() {
-            // In a strict table, the log can change the time and its offset without any write. So
-            // `read_version` stays `None`, and the next read loads both again.
+            // A Raft log entry can change a strict table's time, and its offset from the cluster
+            // time, without changing any record. The change counters would not show that. So
+            // `read_version` stays `None`, which makes the next read load the time and the offset
+            // again.
             self.read_time = log_time;
             self.rules = self.table.rules();
         } else {
@@ -1511,7 +1568,8 @@ impl Drop for TransactionBatch<'_> {
 ///
 /// - An iteration, a scan or a range is not a snapshot. It shows each key as it finds it.
 /// - A node that is [catching up](RawTable::is_catching_up) receives the batches that it has missed
-///   key by key. That happens in its initial sync, or after it was down for long.
+///   key by key, so its readers may see a part of a batch. That happens in its initial sync, or
+///   after it was down for long.
 /// - If all nodes that have the entire batch stop while another node is catching up, that node
 ///   keeps its part of the batch for good.
 ///
@@ -1574,8 +1632,8 @@ impl RawBatch {
         self
     }
 
-    /// Adds a delete of a bag object to the batch; see [`RawTable::remove_object`]. The object is
-    /// looked up only when the batch is written.
+    /// Adds the delete of one value (*object*) of a bag's key to the batch; see
+    /// [`RawTable::remove_object`]. The object is looked up only when the batch is written.
     pub fn remove_object(mut self, key: &[u8], object: &[u8]) -> RawBatch {
         self.writes.push(BatchedWrite::DeleteObject { key: key.to_vec(), object: object.to_vec() });
         self
@@ -1651,8 +1709,9 @@ impl RawBatch {
                 BatchedWrite::DeleteObject { key, object } => {
                     table.must_be_bag()?;
                     let (composite, value) = table.record_of_object(key, object);
-                    // In a bag with a secondary key, the record may contain another version of the
-                    // object. That version must not be deleted.
+                    // Some bags identify an object by one of its fields, the secondary key. The
+                    // record may then contain a different object with the same field, which must
+                    // not be deleted.
                     if transaction
                         .string(&composite, |stored| stored.map(|it| it.bytes()) == Some(value))?
                     {

@@ -10,10 +10,10 @@
 //! # Pauses
 //!
 //! The application can pause an open table on its node with
-//! [`RawTable::pause`](super::RawTable::pause). Writers that arrive meanwhile wait in the
-//! [`PauseQueue`], which keeps their order. For example, task 1 writes `x = 1` during a pause, and
-//! task 2 writes `x = 2` just after the pause has ended. Task 2 queues behind task 1, so `x` ends
-//! up as 2.
+//! [`RawTable::pause`](super::RawTable::pause). The pause lasts while a *guard* ([`PauseGuard`])
+//! exists. Writers that arrive meanwhile wait in the [`PauseQueue`], which keeps their order. For
+//! example, task 1 writes `x = 1` during a pause, and task 2 writes `x = 2` just after the pause
+//! has ended. Task 2 queues behind task 1, so `x` ends up as 2.
 
 mod pause;
 
@@ -38,7 +38,8 @@ pub enum Route {
     Local,
     /// On the caller's thread, because this node is the leader and no earlier request is queued.
     LocalLeader,
-    /// In the sequencer of the leader, which may be this node.
+    /// In the leader's queue of requests. This applies on the leader itself too, while earlier
+    /// requests are queued.
     Leader,
 }
 
@@ -55,16 +56,19 @@ impl Route {
 pub(crate) struct WriteAccess {
     /// True while the table accepts writes.
     is_open: AtomicBool,
-    /// True if the table was dropped, or was replaced by another node's table before it opened.
+    /// True if the table was dropped. A table also counts as dropped if another node's table
+    /// replaced it before it began to accept writes.
     ///
     /// Invariant: `is_dropped` never becomes false again, and a dropped table is never opened.
     is_dropped: AtomicBool,
-    /// Notified when the table opens or is dropped.
+    /// Notified when the table begins to accept writes, or is dropped.
     changed: Notify,
-    /// True if this node is the leader and holds its leader leases. This is a copy of the core
-    /// table's state, which is updated at each release of the table's lock.
+    /// True if this node is the leader, and has its followers' permission to execute writes (their
+    /// leader leases). This is a copy of the core table's state, which is updated at each release
+    /// of the table's lock.
     leads: Arc<AtomicBool>,
-    /// True while the table has requests in this node's sequencer, queued or running.
+    /// True while this node, as the leader, has queued or running requests for the table. A local
+    /// write must not overtake them.
     is_busy: AtomicBool,
     pause_queue: PauseQueue,
     /// True if writes are accepted even under memory pressure.
@@ -74,7 +78,8 @@ pub(crate) struct WriteAccess {
 }
 
 impl WriteAccess {
-    /// Creates the state of a closed table. `LockedState` keeps `leads` up to date.
+    /// Creates the state of a table that does not accept writes yet. `LockedState` keeps `leads` up
+    /// to date.
     pub(crate) fn new(leads: Arc<AtomicBool>, node: &CancellationToken) -> WriteAccess {
         WriteAccess {
             is_open: false.into(),
@@ -96,13 +101,15 @@ impl WriteAccess {
         if !rules.needs_leader(order) {
             return Route::Local;
         }
-        // A paused table never counts as leading. Let its writers go on to the lock, where they
-        // learn of the pause.
+        // `leads` is false while the table is paused, even on the leader. So during a pause, let
+        // the writer go on to take the lock. The check under the lock then tells it that the table
+        // is paused.
         let may_lead = self.leads() || !self.pause_queue.is_free();
         if may_lead && !self.is_busy() { Route::LocalLeader } else { Route::Leader }
     }
 
-    /// Returns true if this node holds its leader leases. The commit checks that again.
+    /// Returns true if this node is the leader, and has its followers' permission to execute
+    /// writes. The answer may be stale, so the commit checks again under the table's lock.
     #[inline]
     pub(crate) fn leads(&self) -> bool {
         self.leads.load(Acquire)
@@ -135,13 +142,15 @@ impl WriteAccess {
     }
 
     pub(crate) fn mark_dropped(&self) {
-        // Set `is_dropped` first, so that a writer that finds the table closed also learns why.
+        // Set `is_dropped` first, so that a writer that sees `is_open == false` also sees the
+        // reason.
         self.is_dropped.store(true, Release);
         self.is_open.store(false, Release);
         self.changed.notify_waiters();
     }
 
-    /// Returns a future that resolves the next time that the table opens or is dropped.
+    /// Returns a future that resolves the next time that the table begins to accept writes, or is
+    /// dropped.
     pub(crate) fn changed(&self) -> impl Future<Output = ()> {
         self.changed.notified()
     }
@@ -168,14 +177,14 @@ impl WriteAccess {
     }
 }
 
-/// The pause guards of a table, and the writers that wait for the pause to end, in the order of
-/// their arrival.
+/// Counts the [`PauseGuard`]s that keep a table paused, and queues the writers that wait for the
+/// pause to end, in the order of their arrival.
 pub(crate) struct PauseQueue {
-    /// The number of guards plus the number of queued writers, including the writer whose turn it
-    /// is. At 0, a writer can skip the queue, so the usual case costs one atomic load.
+    /// The number of [`PauseGuard`]s plus the number of queued writers, including the writer whose
+    /// turn it is. At 0, a writer can skip the queue, so the usual case costs one atomic load.
     entries: AtomicUsize,
     guards: Mutex<PauseGuards>,
-    /// Notified when the last guard is gone.
+    /// Notified when the pause ends, because the last [`PauseGuard`] was dropped.
     unpaused: Notify,
     /// Admits one writer at a time, first come, first served.
     writers: Semaphore,
@@ -216,8 +225,8 @@ impl Drop for QueueEntry<'_> {
 }
 
 impl PauseQueue {
-    /// Returns the number of guards and the time at which the pause began. `None` if there is no
-    /// pause.
+    /// Returns the number of [`PauseGuard`]s and the time at which the pause began. `None` if there
+    /// is no pause.
     fn guards(&self) -> Option<(usize, u64)> {
         let guards = self.guards.lock();
         (guards.count > 0).then_some((guards.count, guards.since))
@@ -234,11 +243,11 @@ impl PauseQueue {
         self.entries.load(SeqCst) == 0
     }
 
-    /// Adds a guard. Calls `pause` if it is the first.
+    /// Counts a new [`PauseGuard`]. If it is the first, calls `pause` to begin the pause.
     fn add_guard(&self, pause: impl FnOnce()) {
         let mut guards = self.guards.lock();
-        // Count the guard before the pause begins. Otherwise a refused writer could find the queue
-        // free, and retry in a busy loop.
+        // Count the guard before the pause begins. Otherwise a writer that has failed with `Paused`
+        // could see `entries == 0`, skip the wait, and retry in a busy loop.
         self.entries.fetch_add(1, SeqCst);
         guards.count += 1;
         if guards.count == 1 {
@@ -247,7 +256,7 @@ impl PauseQueue {
         }
     }
 
-    /// Removes a guard. Calls `unpause` if it was the last.
+    /// Stops counting a [`PauseGuard`]. If it was the last, calls `unpause` to end the pause.
     fn remove_guard(&self, unpause: impl FnOnce()) {
         let mut guards = self.guards.lock();
         debug_assert!(guards.count > 0, "each `PauseGuard` is added once and removed once");
@@ -267,7 +276,7 @@ impl PauseQueue {
         self.writers.acquire().await.expect("the queue of writers is never closed")
     }
 
-    /// Resolves once no guard is left.
+    /// Resolves once the table is not paused.
     async fn wait_until_unpaused(&self) {
         loop {
             // Register for the notification first, so that an unpause right after the check is not

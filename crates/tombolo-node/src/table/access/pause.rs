@@ -50,9 +50,10 @@ impl RawTable {
     ///   requires [`Ack::All`](crate::Ack::All) waits until its timeout.
     /// - The table requests no syncs, and expired values are hidden but not removed.
     /// - Reads continue, and the table still responds to the sync requests of other nodes.
-    /// - If this node is the leader, the atomic operations of all its followers wait. If another
-    ///   node is the leader and has written during the pause, no successor can take over until this
-    ///   node has those writes.
+    /// - If this node is the leader, the operations that need the leader, such as increments, wait
+    ///   on all nodes.
+    /// - If another node is the leader and writes during the pause, this node misses those writes.
+    ///   Should that leader fail, no new leader can take over until this node has them.
     ///
     /// After the pause the table syncs with every linked node. A long pause costs a sync, but no
     /// memory.
@@ -119,9 +120,9 @@ impl RawTable {
         Ok(WriterTurn { pause_queue, _position: Some((permit, entry)) })
     }
 
-    /// Calls `write` once the table is open and not paused, and all earlier writers have had their
-    /// turn. If `write` fails because the table was paused again, it is retried after that pause,
-    /// and keeps its position in the queue.
+    /// Calls `write` once the table has finished its initial sync and is not paused, and all
+    /// writers that began to wait earlier have written. If `write` fails because the table was
+    /// paused again, it is retried after that pause, and keeps its position in the queue.
     pub async fn in_turn<R>(
         &self,
         mut write: impl FnMut() -> Result<R, WriteError>,
@@ -154,7 +155,7 @@ impl RawTable {
     }
 
     /// Returns the error for a write that timed out in [`RawTable::in_turn`]. The error names what
-    /// the write was waiting for: the end of a pause, or the opening of the table.
+    /// the write was waiting for: the end of a pause, or the end of the table's initial sync.
     #[inline]
     pub fn wait_timeout_error(&self) -> WriteError {
         if self.is_writable() { WriteError::Paused } else { WriteError::NotReady }

@@ -14,7 +14,7 @@ use tombolo_data::encoding::composite;
 pub enum Filter {
     /// All keys.
     All,
-    /// One key, with all elements of its collection. In a bag, all objects of the key.
+    /// One key, with all elements of its collection. In a bag, all values of the key.
     Key(Vec<u8>),
     /// All keys with this prefix.
     Prefix(Vec<u8>),
@@ -50,7 +50,7 @@ impl KeyRange {
                 let edge = |bound, is_lower| {
                     if bag { edge_of_bag(bound, is_lower) } else { edge(bound, is_lower) }
                 };
-                // Without a lower bound the span begins at the empty key, the lowest of all.
+                // Without a lower bound the range begins at the empty key, the lowest of all.
                 KeyRange { from: edge(from, true).unwrap_or_default(), to: edge(to, false) }
             }
         }
@@ -64,7 +64,8 @@ impl KeyRange {
         KeyRange { from: prefix, to }
     }
 
-    /// Returns true if a watch of this range covers the record `key`.
+    /// Returns true if a watch of this range must report changes of the stored record `key`. For an
+    /// element of a collection, the collection's key must be in the range.
     pub(crate) fn has(&self, key: &[u8]) -> bool {
         let key = watched_key(key);
         *self.from <= *key && ends_after(self.to.as_deref(), key)
@@ -100,8 +101,9 @@ fn edge(bound: Bound<Vec<u8>>, is_lower: bool) -> Option<Vec<u8>> {
     }
 }
 
-/// Translates a bound like [`edge`], for the composite keys of a bag. These compare like pairs of a
-/// key and an object.
+/// Converts a bound like [`edge`], for a bag. A bag stores each value of a key under a *composite
+/// key*, which sorts by the key first and then by the value. The edge therefore lies before or
+/// after all composite keys of the bound's key.
 fn edge_of_bag(bound: Bound<Vec<u8>>, is_lower: bool) -> Option<Vec<u8>> {
     let (key, with) = match bound {
         Bound::Unbounded => return None,
@@ -124,8 +126,8 @@ pub(crate) struct IntervalTree<T> {
     /// The spans, sorted by their first key. They form an implicit binary tree: the middle span of
     /// any subtree is its root.
     spans: Vec<(KeyRange, T)>,
-    /// For each span, the index of the span that ends last in its subtree. It is valid unless
-    /// `stale`.
+    /// For each key range in `spans`, the index of the range with the highest end in its subtree. A
+    /// search uses this to skip subtrees. It is outdated while `stale` is true.
     last: Vec<usize>,
     /// True if `last` must be built again.
     stale: bool,
@@ -141,7 +143,7 @@ impl<T> IntervalTree<T> {
     pub(crate) fn insert(&mut self, span: KeyRange, value: T) {
         let at = self.spans.partition_point(|(other, _)| other.from <= span.from);
         self.spans.insert(at, (span, value));
-        // Defer the rebuild to the next search, so that many new watchers cost only one.
+        // Defer the rebuild to the next search, so that many new watchers cause only one rebuild.
         self.stale = true;
     }
 
@@ -159,7 +161,8 @@ impl<T> IntervalTree<T> {
         self.spans.iter().map(|(_, value)| value)
     }
 
-    /// Calls `visit` for every entry whose span covers the record `key`.
+    /// Calls `visit` for every entry whose key range contains `key`. If `key` is the stored key of
+    /// an element, the key of its collection is looked up.
     pub(crate) fn find(&mut self, key: &[u8], visit: &mut impl FnMut(&T)) {
         if self.stale {
             self.last = vec![0; self.spans.len()];
@@ -169,8 +172,8 @@ impl<T> IntervalTree<T> {
         self.find_in(0, self.spans.len(), watched_key(key), visit);
     }
 
-    /// Builds `last` for the tree of the spans `from..to`. Returns the position of the one that
-    /// ends last.
+    /// Builds `last` for the tree of the spans `from..to`. Returns the index of the span with the
+    /// highest end, or `None` if there are no spans.
     fn build(&mut self, from: usize, to: usize) -> Option<usize> {
         if from == to {
             return None;

@@ -3,11 +3,13 @@
 //! A write must cost the same for any number of watchers. So the writer only appends its change to
 //! the table's feed, the buffer of recent changes, and notifies the hub. One task for each table
 //! looks up the watchers of each change, and puts the change into their inboxes. A watcher whose
-//! inbox is full gets no more changes there, and reads the feed itself until it has caught up.
+//! inbox is full is *behind*: it gets no more changes there, and reads the feed itself until it has
+//! caught up. Changes are numbered, and a change is *dispatched* once the task has offered it to
+//! the inboxes.
 //!
-//! The same task frees the feed of an idle table. Otherwise 16 databases that were once watched
-//! would keep 64 MiB of old values, even after `FLUSHALL`. A watcher that is behind still needs the
-//! feed, so the task waits until every watcher has taken all of its changes.
+//! The same task frees the feed of an idle table. Otherwise the feeds of 16 Redis databases that
+//! were once watched would keep 64 MiB of old values, even after `FLUSHALL`. A watcher that is
+//! behind still needs the feed, so the task waits until every watcher has taken all of its changes.
 
 use super::filter::{IntervalTree, KeyRange};
 use crate::table::RawTable;
@@ -46,8 +48,8 @@ struct HubState {
 }
 
 impl WatchHub {
-    /// Creates an inbox for the changes in `span`. The watcher must read the feed first, and then
-    /// call [`WatchHub::join`].
+    /// Creates an inbox for the changes of the keys in `span`. The inbox gets no changes yet. The
+    /// watcher must first read the earlier changes from the feed, and then call [`WatchHub::join`].
     pub(crate) fn register(
         &self,
         table: &RawTable,
@@ -56,8 +58,8 @@ impl WatchHub {
     ) -> Arc<WatchInbox> {
         let head = table.start_feed();
         let inbox = Arc::new(WatchInbox::default());
-        // Start as behind. Otherwise the inbox would deliver new changes before older ones in the
-        // feed.
+        // Make the watcher read the feed first. Otherwise the inbox would deliver new changes
+        // before the older ones that are still in the feed.
         inbox.fall_behind();
         let mut state = self.state.lock();
         state.index.insert(span.clone(), Arc::clone(&inbox));
@@ -75,8 +77,9 @@ impl WatchHub {
         self.state.lock().index.remove(span, |other| Arc::ptr_eq(other, inbox));
     }
 
-    /// Switches a watcher that has read the feed up to the change `read` back to its inbox. Does
-    /// nothing if later changes have already been dispatched.
+    /// Makes a watcher get its changes from its inbox, after it has read the feed itself up to the
+    /// change number `read`. Does nothing if the hub has already offered later changes to the
+    /// inboxes, because this inbox has missed them.
     pub(crate) fn join(&self, inbox: &WatchInbox, read: u64) {
         let state = self.state.lock();
         // If later changes were already dispatched, this inbox has missed them. The watcher then
@@ -89,14 +92,18 @@ impl WatchHub {
     }
 
     /// Returns the number of the change up to which a watcher has taken everything in its key
-    /// range. `read` is the last change that it has taken. If the watcher has caught up, all
-    /// changes that were dispatched since then were outside its range, and count too.
+    /// range. `read` is the last change that it has taken.
+    ///
+    /// For example, the watcher has taken change 10, and the hub has dispatched 11 to 15.
+    /// If the inbox is empty and the watcher is not behind, those five concerned other keys, so
+    /// the result is 15. Otherwise it is 10.
     pub(crate) fn delivered_up_to(&self, inbox: &WatchInbox, read: u64) -> u64 {
         let state = self.state.lock();
         if inbox.is_caught_up() { read.max(state.dispatched) } else { read }
     }
 
-    /// Returns the number of the last dispatched change, if no watcher still has changes to take.
+    /// Returns the number of the last change that was offered to the inboxes, provided that every
+    /// watcher has taken all of its changes up to there. Otherwise returns `None`.
     fn delivered(&self) -> Option<u64> {
         let state = self.state.lock();
         let is_caught_up = state.index.all().all(|inbox| inbox.is_caught_up());
@@ -194,8 +201,8 @@ pub(crate) enum InboxStatus {
 
 impl WatchInbox {
     /// Puts a change into the inbox, unless the watcher already has it or reads the feed itself. If
-    /// the inbox is full, the watcher falls behind instead. Returns the watcher's waker, which must
-    /// be woken while no lock is held.
+    /// the inbox is full, the change is not added, and the watcher must read the feed from there
+    /// on. Returns the watcher's waker, which must be woken while no lock is held.
     fn offer(&self, change: &Arc<KeyChange>) -> Option<Waker> {
         let mut waiting = self.state.lock();
         if waiting.behind || change.number <= waiting.after {
@@ -221,7 +228,7 @@ impl WatchInbox {
         waiting.changes.is_empty() && !waiting.behind
     }
 
-    /// Returns the bytes of the keys and values that wait.
+    /// Returns the size of the keys and values in the inbox, in bytes.
     pub(crate) fn buffered_bytes(&self) -> usize {
         self.state.lock().bytes
     }
@@ -241,8 +248,8 @@ impl WatchInbox {
         waiting.behind = true;
     }
 
-    /// Takes all changes from the inbox. If there are none and the watcher is not behind, registers
-    /// its waker.
+    /// Takes all changes from the inbox. If there are none, and the watcher need not read the feed
+    /// itself, registers its waker for the next change.
     pub(crate) fn take(&self, context: &Context<'_>) -> InboxStatus {
         let mut waiting = self.state.lock();
         if !waiting.changes.is_empty() {

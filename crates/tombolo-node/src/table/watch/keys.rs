@@ -7,7 +7,9 @@
 //!   since the watch began counts, so an element that arrives just before the wait is not missed.
 //!
 //! Blocked clients that compete for the same elements share a wait queue, and only the first is
-//! woken. The queues are in `table/state.rs`.
+//! woken. The queues are in `table/state.rs`. A client may have a *rank*, which orders it in the
+//! queue, lowest first. The leader assigns ranks to serve the blocked clients of all nodes in
+//! order.
 
 use crate::debug_as;
 use crate::error::WriteError;
@@ -30,9 +32,11 @@ pub struct KeyWatch {
     watched: WatchedKeys,
     /// The client's entry in the wait queues of its keys. `None` until it has first waited.
     waiter: Option<Arc<Notify>>,
-    /// The number of the queue that the client joins at each key.
+    /// Identifies the wait queue that the client joins at each of its keys. A key can have several
+    /// queues, for example one for each consumer group of a stream.
     queue: u64,
-    /// The client's position in its queues, lowest first. Without a rank, it joins at the end.
+    /// Orders the client in its wait queues, lowest first. With `None`, the client joins at the
+    /// end.
     rank: Option<u64>,
     /// The current backoff of [`KeyWatch::next_attempt`].
     retry_delay: Duration,
@@ -68,9 +72,10 @@ fn queue_id(name: &[u8]) -> u64 {
 }
 
 impl KeyWatch {
-    /// Chooses the queue in which the watch will wait. Clients that compete for the same elements
-    /// use the same name, such as that of their consumer group. The default is the empty name. With
-    /// `None`, the watch gets a queue of its own, and so is woken by every arrival.
+    /// Chooses the queue in which the watch will wait for new elements. Only the first watch of
+    /// each queue is woken. Clients that compete for the same elements use the same name, such as
+    /// that of their consumer group. The default is the empty name. With `None`, the watch gets a
+    /// queue of its own, and so is woken by every arrival.
     ///
     /// # Panics
     ///
@@ -82,18 +87,23 @@ impl KeyWatch {
         self
     }
 
-    /// Gives the watch a rank, which orders blocked clients across nodes. It has an effect only
-    /// before the watch first waits.
+    /// Gives the watch a rank: its position among the blocked clients of all nodes, as assigned by
+    /// the leader. Call this before the watch first waits, because it has no effect afterwards.
     ///
-    /// The watch waits ahead of those with a higher rank. It is also woken when another client
-    /// takes an element, because that client may have been ahead of it on another node.
+    /// The watch waits ahead of those with a higher rank. It is woken not only when an element
+    /// arrives, but also when one is taken. The client that took it may have been ahead in the
+    /// order, on another node, so that it is now this watch's turn.
     pub fn set_rank(&mut self, rank: u64) {
         self.rank = Some(rank);
     }
 
-    /// Chooses a separate queue for clients that wait until a stream entry has been idle for
-    /// `min_idle` milliseconds. Call this instead of [`KeyWatch::in_queue`]. The watch with the
-    /// lowest `min_idle` is the first, and is also woken when another client takes an element.
+    /// Chooses the wait queue for a client that takes over a stream's entries from other consumers,
+    /// once an entry has been pending for `min_idle` milliseconds. Call this instead of
+    /// [`KeyWatch::in_queue`].
+    ///
+    /// These clients have a separate queue for each `name`, sorted by `min_idle`. The first watch,
+    /// which has the lowest `min_idle`, is woken when an element arrives, and also when another
+    /// client takes one.
     ///
     /// # Panics
     ///
@@ -168,8 +178,9 @@ impl KeyWatch {
         let watched = &self.watched;
         self.table.with_wait_queues(|table, queues| {
             watched.keys().for_each(|key| queues.join(key, self.queue, self.rank, &waiter));
-            // Do not miss what happened before the watch joined. Any change counts, because a
-            // consumer group can be deleted without an arrival.
+            // Wake the watch at once if a key has changed between the start of the watch and now.
+            // Any change counts, and not only a new element, because a blocked client must also
+            // learn that its consumer group was deleted.
             if watched.has_arrivals(table)
                 || !watched.is_unchanged(self.table.records(), self.table.now())
             {
@@ -179,12 +190,15 @@ impl KeyWatch {
         waiter
     }
 
-    /// Waits until it is worth repeating an attempt that has found nothing.
+    /// Waits until a blocking command, such as `BLPOP`, should try again after it has found
+    /// nothing.
     ///
-    /// Normally that is the next [arrival](KeyWatch::arrival). Set `is_here` if this node already
-    /// has the element that the attempt wanted, so that no arrival may follow. The wait then also
-    /// ends after a short backoff. That case occurs if the leader of an `eventual` table still
-    /// lacks the element, or if a table that is catching up holds back the entries of a stream.
+    /// Normally that is when the next element [arrives](KeyWatch::arrival). But the attempt may
+    /// have failed although this node already has the element, and then no further arrival may
+    /// follow. Pass `is_here = true` in that case, and the wait also ends after a short backoff.
+    ///
+    /// This happens if the leader of an `eventual` table does not have the element yet. It also
+    /// happens during a large sync, while the table holds back the entries of a stream.
     ///
     /// # Cancel safety
     ///

@@ -15,8 +15,13 @@
 //! falls behind reads the feed itself. If the feed has already discarded changes that the watch
 //! needs, the watch emits [`WatchEvent::Reset`] and starts again.
 //!
-//! The feed describes stored records, and the watch converts them to what readers see. It splits
-//! the composite keys of a bag, merges the shards of a counter, and applies the conflict policy.
+//! The feed describes stored records, and the watch converts them to what readers see:
+//!
+//! - In a *bag*, a key has several values, called *objects*. Each is stored under a key that
+//!   combines the bag's key and the object, and the watch splits that stored key again.
+//! - A *counter* is stored as one *shard* for the increments of each node, and the watch reports
+//!   the total.
+//! - If a key has siblings, the watch applies the conflict policy.
 //!
 //! # Expiries
 //!
@@ -59,15 +64,18 @@ use tombolo_data::{Announcement, Aspect, CollectionType, Records, Subject, store
 use tombolo_io::timer::{self, sleep};
 use tombolo_store::OwnedRecord;
 
-/// Milliseconds by which each check for expired collections reaches back before the previous check.
-/// A collection may arrive from a peer just after its deadline has passed.
+/// Each check for expired collections starts this many milliseconds before the time at which the
+/// previous check ended. Without that overlap, it would miss a collection that arrives from a peer
+/// just after its expiry time.
 const DEADLINE_LATENESS_MILLIS: u64 = 100;
 
-/// Maximum number of records that one step of reading the content visits.
+/// A new watch reads the table's current content in steps. One step visits at most this many
+/// records.
 const STEP_RECORDS: usize = 256;
 
-/// Bytes of keys and values at which a step ends early. The watch keeps copies until the client
-/// takes them, and a stalled client never does.
+/// A step of reading the table's content also ends after this many bytes of keys and values. The
+/// watch keeps copies of them until the client takes the events, so this bounds the memory that a
+/// stalled client holds.
 const STEP_BYTES: usize = 256 << 10;
 
 /// An event of a `TableWatch`.
@@ -110,8 +118,8 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
     /// A value is hidden from readers, because the node that wrote it is down. This occurs in
     /// tables with [`OwnerDown::Hide`](crate::OwnerDown::Hide).
     ///
-    /// A watch of the raw records of a database also gets this event for each element of a
-    /// large collection, shortly after the collection was deleted.
+    /// In a table with Redis collections, a watch of the stored records also gets this event for
+    /// each element of a large collection, shortly after that collection was deleted.
     Hidden {
         /// The key.
         key: K,
@@ -120,8 +128,9 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
     },
     /// A hidden value is visible again, because the node that wrote it is up.
     ///
-    /// A watch of the raw records of a database gets this event only when a collection has
-    /// expired, for the internal record that stores its TTL.
+    /// In a table with Redis collections, a watch of the stored records gets this event only when a
+    /// collection has expired. The key is then that of the internal record which stores the
+    /// collection's TTL.
     Shown {
         /// The key.
         key: K,
@@ -172,8 +181,8 @@ impl RawTable {
 
     /// Returns a future that reports each expiry to all watches of the table within 50 ms. While it
     /// runs, the table keeps an index of up to 16 MiB of the keys that expire in the next minute.
-    /// After a suspension of the process, expiries wait until the node has the TTL updates that it
-    /// missed.
+    /// If the process was suspended, other nodes may have extended TTLs meanwhile, so no expiry is
+    /// reported until this node has their writes.
     ///
     /// The future does not keep the node running. It ends when the node stops or the table is
     /// dropped. If the future is dropped earlier, garbage collection reports later expiries, with
@@ -188,8 +197,9 @@ impl RawTable {
                 let deadline = table.next_deadline(Some(&(published, Box::default())));
                 let next = [table.peek_core(|table| table.next_expiry()), deadline];
                 let is_due = |at| at <= table.clock_offset().to_table(crate::clock::now());
-                // The time of a strict table advances only with its log, so request a barrier if an
-                // expiry is due.
+                // The keys of a strict table expire by the time of its last Raft log entry. If a
+                // key is due by the clock, send the leader a read barrier, which brings the log's
+                // time up to date.
                 if table.state.clock.follows_log()
                     && next.into_iter().flatten().any(is_due)
                     && let Some(strict) = strict.upgrade()
@@ -203,9 +213,11 @@ impl RawTable {
         async move { _ = running.run_until_cancelled(publishing).await }
     }
 
-    /// Reports the expiries after the time `published` to the watches. Returns the time up to which
-    /// expiries are now reported. That is `published` again if expiries are deferred until the node
-    /// has caught up.
+    /// Reports the keys that have expired since the time `published` to the watches. Returns the
+    /// time up to which expiries are now reported.
+    ///
+    /// If the process was suspended and may have missed TTL updates, the reports are postponed, and
+    /// the result is `published` unchanged.
     async fn publish_expiries_after(&self, published: Millis) -> Millis {
         let mut after =
             (Millis(published.0.saturating_sub(DEADLINE_LATENESS_MILLIS)), Box::default());
@@ -228,17 +240,17 @@ impl RawTable {
         }
     }
 
-    /// Sets whether this node's own maintenance writes carry
-    /// [announcements](Watch::with_announcements). With `true`, an eviction is announced as an
-    /// eviction, and the removal of records that readers do not see is marked so that it causes no
-    /// notification.
+    /// Sets whether evictions and garbage collection label their deletes with
+    /// [announcements](Watch::with_announcements), from which the server makes keyspace
+    /// notifications. With `true`, an evicted key is reported as `evicted`. Freeing records that
+    /// readers no longer see then causes no notification.
     pub fn announce_maintenance(&self, announces: bool) {
         self.with_writer(|writer| writer.keyspace.announce_maintenance(announces));
     }
 
-    /// Returns how often this node may have skipped writes. A node that was behind gets only the
-    /// last value of each key from a sync, so its watches miss the values in between. Takes the
-    /// table's lock.
+    /// Returns how often a sync may have skipped writes that watches would have reported. For
+    /// example, a peer sets `x` to 1 and then to 2 while this node is cut off. The sync brings only
+    /// 2, so no watch sees 1. Takes the table's lock.
     pub fn skips(&self) -> u64 {
         self.peek_core(|table| table.skips())
     }
@@ -264,27 +276,30 @@ pub struct Watch {
     /// True if the watch emits the table's content before the changes.
     emits_content: bool,
     emits_announcements: bool,
-    /// `Some` for a watch [without payloads](Watch::without_payloads).
+    /// The id under which the table keeps this watch's unread changes, stripped of their values.
+    /// `Some` only after [`Watch::without_payloads`].
     backlog: Option<BacklogReader>,
     /// The position in the table's content. `None` once all of the content has been read.
     content: Option<ContentReader>,
     /// Changes that were read, and will be converted to events once `ready` is empty.
     changes: VecDeque<Arc<KeyChange>>,
-    /// `Some` for a watch with [prompt expiry](Watch::with_prompt_expiry).
+    /// The expiry times of the emitted values, so that the watch can emit a delete the moment that
+    /// one expires. `Some` only after [`Watch::with_prompt_expiry`].
     deadlines: Option<Deadlines>,
     ended: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 debug_as!(Watch, watch, span: watch.span);
 
-/// Layout of the table's records: plain values, or objects of a bag.
+/// How the keys and values of the application map to stored records. This differs in a bag, where a
+/// key has several values, called *objects*.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RecordLayout {
     Values,
     /// A bag. Each stored key consists of a key and an object.
     Objects,
-    /// A bag with a secondary key. Each stored key consists of a key and the object's secondary
-    /// key, and the value is the object.
+    /// A bag that identifies each object by one of its fields, the *secondary key*. Each stored key
+    /// consists of the bag's key and that field, and the stored value is the entire object.
     Versions,
 }
 
@@ -335,15 +350,16 @@ impl Watch {
         match start {
             WatchStart::Content | WatchStart::Now => watch.begin(),
             WatchStart::After(cursor) if watch.try_resume_from(cursor) => {}
-            // The cursor is unusable. The reset tells the application to discard its mirror.
+            // The cursor is unusable. The reset tells the application to discard its copy of the
+            // table.
             WatchStart::After(_) => watch.reset(),
         }
         watch
     }
 
     /// Makes the watch emit [`WatchEvent::Delete`] at the moment a value expires, instead of
-    /// seconds later. This covers the values that the watch emits from now on. The watch keeps a
-    /// copy of each one that has an expiry.
+    /// seconds later. This applies to the values that the watch emits from now on. The watch keeps
+    /// a copy of each such value that has an expiry time.
     #[must_use]
     pub fn with_prompt_expiry(mut self) -> Watch {
         self.deadlines.get_or_insert_with(Deadlines::new);
@@ -351,8 +367,8 @@ impl Watch {
     }
 
     /// Makes the watch also emit *announcements*. An announcement is a change of the special record
-    /// [`Announcement::RECORD`], by which a transaction says what it has done. The server turns
-    /// announcements into keyspace notifications.
+    /// [`Announcement::RECORD`], by which a transaction says what it has done to a key. The server
+    /// turns announcements into keyspace notifications.
     ///
     /// Two kinds of event on that record have a special meaning:
     ///
@@ -366,9 +382,10 @@ impl Watch {
         self
     }
 
-    /// Allows the watch to emit changes with an empty value, and with a shortened field or element.
-    /// Then neither a large value nor a large transaction causes a [`WatchEvent::Reset`]. This is
-    /// for applications that only need to know which keys have changed, and how.
+    /// Allows the watch to emit changes without their values, and with long names of fields or
+    /// elements cut short. Unread changes then take little memory, so neither a large value nor a
+    /// large transaction overflows the buffer and causes a [`WatchEvent::Reset`]. This is for
+    /// applications that only need to know which keys have changed, and how.
     ///
     /// The table keeps a backlog of up to 64 MiB of unread changes for the watch, plus one
     /// transaction of any size. Dropping such a watch takes the table's lock.
@@ -397,8 +414,9 @@ impl Watch {
         if let Poll::Ready(event) = self.poll(context) {
             return Poll::Ready(event);
         }
-        // Read the feed directly. First skip the changes that the filter has left out, because the
-        // feed may have discarded them, which would cause a needless reset.
+        // Read the feed directly, instead of waiting for the inbox. First advance `read` past the
+        // changes of keys outside the filter. The feed may already have discarded those, and
+        // reading from before them would cause a needless reset.
         self.read = self.table.hub().delivered_up_to(&self.inbox, self.read);
         self.inbox.fall_behind();
         self.poll(context)
@@ -416,8 +434,8 @@ impl Watch {
         Cursor { process: self.table.me(), table: self.table.id(), number }
     }
 
-    /// Returns an upper bound on the number of events that the table's changes so far will still
-    /// cause. Takes the table's lock.
+    /// Returns an upper bound on the number of events that the watch has yet to emit for the
+    /// changes made so far. Takes the table's lock.
     pub fn pending_events(&self) -> u64 {
         self.table.start_feed().saturating_sub(self.delivered_up_to()) + self.ready.len() as u64
     }
@@ -426,7 +444,7 @@ impl Watch {
     pub fn buffered_bytes(&self) -> usize {
         let ready = self.ready.iter().map(|event| match event {
             WatchEvent::Insert { key, value, .. } => key.len() + value.len(),
-            // Only the table's content waits here.
+            // Only the inserts of the initial content pile up in `ready`, so ignore other events.
             _ => 0,
         });
         let changes = self.changes.iter().map(|it| it.key.len() + it.value.len());
@@ -489,8 +507,8 @@ impl Watch {
             }
             if let Some(mut change) = self.changes.pop_front() {
                 let mut last = change.number;
-                // Setting or deleting a counter also deletes its shards. Combine those changes into
-                // one event.
+                // Setting or deleting a counter also deletes its shards, the records with each
+                // node's increments. Combine those changes into one event.
                 while let Some(next) = self.changes.front()
                     && is_one_write(&change, next)
                     && let Some(next) = self.changes.pop_front()
@@ -509,8 +527,10 @@ impl Watch {
                     continue;
                 }
                 let offset = self.table.clock_offset();
-                // Report the expiry of a counter as a delete, even if the counter exists again by
-                // now. The write that recreated it has its own announcement.
+                // `counter_event` would report the counter's current total, which hides an expiry
+                // if the counter has been created again since. Keyspace notifications need the
+                // expiry, so report it as a delete. The write that recreated the counter is
+                // announced separately.
                 let has_expired = self.emits_announcements && is_expiry(&self.table, &change);
                 let counter_event =
                     (!has_expired).then(|| counter_event(&self.table, &change, offset));
@@ -568,8 +588,9 @@ impl Watch {
             InboxStatus::Changes(found) => {
                 self.read = found.back().map_or(self.read, |change| change.number);
                 self.changes.extend(found);
-                // Advance the backlog past the changes that came through the inbox, so that it can
-                // free them.
+                // The table keeps unread changes for this watch (the backlog). A read of zero
+                // changes tells the table how far the watch has come through its inbox, so that the
+                // table can free those changes.
                 if self.backlog.is_some() {
                     let _ = self.read_feed(0);
                 }
@@ -613,7 +634,8 @@ impl Drop for Watch {
     }
 }
 
-/// Passes `event` through [`Deadlines::track_expiry`], if the watch has prompt expiry.
+/// Passes `event` through [`Deadlines::track_expiry`] if the watch emits its own deletes for
+/// expired values ([`Watch::with_prompt_expiry`]). Otherwise returns `event` unchanged.
 fn track_expiry(
     deadlines: &mut Option<Deadlines>,
     record: &[u8],
@@ -692,7 +714,8 @@ fn counter_event(table: &RawTable, change: &KeyChange, offset: ClockOffset) -> O
 }
 
 /// Returns true if two consecutive changes belong to one write of a counter: one change sets or
-/// deletes the counter, and the other deletes one of its shards.
+/// deletes the counter, and the other deletes one of its shards, the records with each node's
+/// increments.
 fn is_one_write(first: &KeyChange, next: &KeyChange) -> bool {
     let deletes_shard_of = |change: &KeyChange, key: &[u8]| {
         change.kind == ChangeKind::Delete && counter_key(&change.key) == Some(key)
@@ -701,28 +724,33 @@ fn is_one_write(first: &KeyChange, next: &KeyChange) -> bool {
         || next.kind == ChangeKind::Delete && deletes_shard_of(first, &next.key)
 }
 
-/// Returns true for changes of shards that leave a counter's value as it is: a compaction of
-/// shards, or the delete of a shard whose increments were all removed earlier.
+/// Returns true if `change` affects a shard of a counter, but not the total that readers see. A
+/// *shard* is a record with the increments of one node. There are two such changes:
+///
+/// - garbage collection compacts shards;
+/// - a shard is deleted whose increments had already been reset.
 fn is_invisible_counter_change(table: &RawTable, change: &KeyChange) -> bool {
     let Some(key) = counter_key(&change.key) else { return false };
     let subject = Subject::of(&change.key);
     let is_delete = change.kind == ChangeKind::Delete;
     if subject.is_compaction(&change.value) {
-        // A frozen shard is also deleted when its counter expires, and it may be new to this node.
-        // Both of those changes are visible.
+        // Compaction rewrites a shard as a *frozen* one, and later deletes it. Neither changes the
+        // total. But two other changes of a frozen shard do: its insert on a node that never had
+        // the shard, and its delete when the entire counter expires.
         return change.kind == ChangeKind::Update || is_delete && table.get_record(key).is_some();
     }
     is_delete && subject.is_removal(&change.value)
 }
 
-/// Returns the key of the counter if `record` is one of its shards.
+/// Returns the key of a counter if `record` is one of its shards, which store the increments of
+/// each node.
 fn counter_key(record: &[u8]) -> Option<&[u8]> {
     let Subject { key, aspect } = Subject::of(record);
     matches!(aspect, Aspect::Increments(CollectionType::Counter, _)).then_some(key)
 }
 
-/// Returns the key and value as the application knows them. For a record of a bag, these are the
-/// bag's key and the object.
+/// Returns the key and value as the application knows them. In a bag, the stored key combines the
+/// application's key with one of its values, so it is split again.
 fn user_key_and_value(
     key: &Arc<[u8]>,
     value: Arc<[u8]>,
@@ -803,7 +831,7 @@ struct ContentReader {
 enum ContentPosition {
     #[default]
     Start,
-    /// Continue after this key, in an ordered table.
+    /// Continue after this key, in a table that keeps its keys sorted.
     After(Vec<u8>),
     /// Continue at this scan cursor.
     Cursor(tombolo_core::WalkCursor),
@@ -889,9 +917,11 @@ struct PendingDelete {
 }
 
 /// The expiries of the values that a watch has emitted, so that the watch can emit their deletes on
-/// time. The expiries are in the table's time, so that they stay correct when its offset changes.
+/// time. The times are kept as the table stores them, and not as users see them. In a strict table
+/// the two differ by an offset, which may change.
 struct Deadlines {
-    /// Each record's expiry, and the delete event to emit then. The event is `None` once emitted.
+    /// For each record, its expiry time and the delete event to emit at that time. The event is
+    /// `None` once it was emitted.
     by_key: HashMap<Arc<[u8]>, (Millis, Option<PendingDelete>)>,
     /// The same records in the order of their expiry. A record leaves this set when it is due.
     by_time: BTreeSet<(Millis, Arc<[u8]>)>,
@@ -910,10 +940,11 @@ impl Deadlines {
     }
 
     /// Records the expiry that `event` gives to `record`, and returns the event to emit. `offset`
-    /// is the clock offset with which the event was made.
+    /// converts the event's expiry time back to the time that the table stores.
     ///
-    /// If the watch has already emitted the record's expiry, a delete is dropped as a duplicate,
-    /// and an update becomes an insert.
+    /// The watch may already have emitted a delete because the record expired. A further delete is
+    /// then a duplicate, and `None` is returned. An update becomes an insert, because the
+    /// application has removed the key.
     fn track_expiry(
         &mut self,
         record: &[u8],
@@ -947,8 +978,8 @@ impl Deadlines {
     /// Returns the delete event of a value that has expired, or schedules a wake-up for the next
     /// expiry.
     ///
-    /// `shows` must return true if the record still has a value. The delete is skipped then,
-    /// because the event of a TTL update may still be on its way.
+    /// `shows` must return true if readers still see a value in the record. No delete is emitted
+    /// then: the TTL was extended, and the event for that change has not reached the watch yet.
     fn next_due(
         &mut self,
         context: &mut Context<'_>,
