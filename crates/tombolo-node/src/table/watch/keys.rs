@@ -82,7 +82,7 @@ impl KeyWatch {
     /// If the watch has already waited.
     #[must_use]
     pub fn in_queue(mut self, name: Option<&[u8]>) -> KeyWatch {
-        assert!(self.waiter.is_none(), "the watch is in a line already");
+        assert!(self.waiter.is_none(), "the watch is in a wait queue already");
         self.queue = name.map_or_else(tombolo_io::random, queue_id);
         self
     }
@@ -110,7 +110,7 @@ impl KeyWatch {
     /// If the watch has already waited.
     #[must_use]
     pub fn in_idle_queue(mut self, name: &[u8], min_idle: u64) -> KeyWatch {
-        assert!(self.waiter.is_none(), "the watch is in a line already");
+        assert!(self.waiter.is_none(), "the watch is in a wait queue already");
         self.queue = !queue_id(name);
         self.rank = Some(min_idle);
         self
