@@ -13,23 +13,29 @@
 //! - The *recipients* are the present nodes, and those absent nodes that still have their link and
 //!   lag by less than [`MAX_LAG_ROUNDS`] rounds. They are still applying this node's ops.
 //!
+//! A node *confirms* writes by reporting a version vector that covers them. A write is *settled*
+//! once every node has it, and also has everything that any node wrote before receiving it.
+//!
 //! The result is a [`ClusterProgress`]. [`LeaseContacts`] derives similar facts for client leases.
 
 use crate::timeouts::{ABSENT_AFTER_ROUNDS, MAX_LAG_ROUNDS};
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{ForgottenNode, Incarnation, Millis, Store, Table, VersionVector};
 
-/// What this node knows about the progress of each other node, kept from round to round.
+/// What this node knows about the writes that each other node has received. It is updated once in
+/// each round of garbage collection.
 #[derive(Default)]
 pub(crate) struct Contacts {
     nodes: BTreeMap<Incarnation, Contact>,
     /// Two version vectors from an earlier round: the writes that were stable then, and all writes
     /// that this node had then. Once the second vector is stable too, the first becomes `settled`.
     settling: (VersionVector, VersionVector),
-    /// See [`ClusterProgress::settled`].
+    /// The writes that every node has, together with all writes that are concurrent with them. See
+    /// [`ClusterProgress::settled`].
     settled: VersionVector,
-    /// This node's version vector at three rounds, the oldest first. All recipients have confirmed
-    /// the first two, and this node waits for them to confirm the third.
+    /// This node's version vector at three earlier rounds, the oldest first. The *recipients*,
+    /// which are the nodes that still apply this node's ops, have all reported that they have the
+    /// writes of the first two. This node waits until they all have those of the third.
     checkpoints: [Checkpoint; 3],
 }
 
@@ -60,9 +66,10 @@ impl Contacts {
             }
         }
         let absence = last_contact.map(|time| Absence { since: time.plus(round_ms), present });
-        // By the time that A.7 is stable, this node has everything that the other nodes wrote
-        // before they got A.7 (rule "Stability"). Once those concurrent writes are stable too, A.7
-        // is settled.
+        // Find the *settled* writes, for which no concurrent write is still in transit anywhere.
+        // For example, by the time that A.7 is stable, this node has everything that the other
+        // nodes wrote before they got A.7 (rule "Stability"). Once those concurrent writes are
+        // stable too, A.7 is settled.
         let stable = table.all_stable();
         if stable.includes(&self.settling.1) {
             self.settled = std::mem::replace(&mut self.settling, (stable, table.seen())).0;
@@ -71,8 +78,9 @@ impl Contacts {
         ClusterProgress { absence, confirmed, settled: self.settled.clone(), delivery }
     }
 
-    /// Finds the recipients, and takes the next checkpoint if all recipients have confirmed the
-    /// last checkpoint.
+    /// Finds the *recipients*: the nodes that are still applying this node's ops, even if they lag.
+    /// If they all have the writes of the latest checkpoint, takes a new checkpoint of this node's
+    /// version vector.
     fn delivery<S: Store>(
         &mut self,
         table: &Table<S>,
@@ -97,7 +105,8 @@ impl Contacts {
 
 #[derive(Default)]
 struct Contact {
-    /// This node's version vector at `time`, which the other node must confirm next.
+    /// The writes that the other node must report next to count as keeping up: this node's version
+    /// vector at the other node's last confirmation, or when that node was first seen.
     awaited: VersionVector,
     /// The last `awaited` vector that the other node has confirmed.
     confirmed: VersionVector,
@@ -119,9 +128,9 @@ impl Contact {
             return;
         }
         let reported = table.reported(node).map(|(seen, _)| seen);
-        // In a table without new writes, even the old report of a dead node confirms everything. So
-        // a confirmation proves that the node is alive only if its report is current, or has
-        // changed.
+        // In a table without new writes, even the last report of a dead node covers all writes. So
+        // the report proves that the node is alive only if this node is applying that node's ops as
+        // they arrive, or if the report has changed.
         if table.is_current(node) || reported != self.reported {
             self.time = now;
             self.has_stayed_linked = table.is_attached(node);
@@ -132,11 +141,13 @@ impl Contact {
     }
 }
 
-/// The progress of the other nodes, as one round has observed it.
+/// How far the other nodes have got with receiving writes, as observed in one round of garbage
+/// collection.
 #[derive(Clone, Default)]
 pub(crate) struct ClusterProgress {
     pub(crate) absence: Option<Absence>,
-    /// The writes that every present node is known to have.
+    /// The writes that every *present* node is known to have. A node is present if it keeps up with
+    /// this node's writes, and is not down, cut off or lagging.
     pub(crate) confirmed: VersionVector,
     /// The *settled* writes. Every node has them, and also has everything that any node wrote
     /// before it got them. So no concurrent write can still arrive anywhere.
@@ -148,7 +159,8 @@ pub(crate) struct ClusterProgress {
 /// one node is absent.
 #[derive(Clone)]
 pub(crate) struct Absence {
-    /// No absent node knows a key that was created after this time.
+    /// The time of the last contact with any absent node, plus one round as a margin. So no absent
+    /// node knows a key that was created after this time.
     pub(crate) since: Millis,
     /// This process, and the nodes that are not absent.
     pub(crate) present: BTreeSet<Incarnation>,
@@ -161,16 +173,21 @@ pub(crate) struct Checkpoint {
     pub(crate) time: Millis,
 }
 
-/// How far the writes have reached the nodes that are applying this node's ops.
+/// How far the writes have reached the *recipients*: the nodes that are still applying this node's
+/// ops, even if they lag.
 ///
-/// Suppose that node C increments a counter, and node B deletes it. Node A gets B's reset at once,
-/// while C's increments are delayed. If B now frees the reset, A applies that too, and then shows
-/// the late increments. Waiting until the reset is stable does not prevent this, because A already
-/// has the reset. Nor does it help to wait for the present nodes only: A counts as absent because
-/// of that very delay.
+/// The garbage collector needs this to free a *reset*, the record by which a delete cancels a
+/// counter's increments. Suppose that node C increments a counter, and node B deletes it. Node A
+/// gets B's reset at once, while C's increments are delayed. If B now frees the reset, A frees it
+/// too, and then shows the late increments.
+///
+/// Waiting until the reset is stable does not prevent this, because A already has the reset. Nor
+/// does it help to wait only for the nodes that keep up: A is not among them, because of that very
+/// delay.
 #[derive(Clone, Default)]
 pub(crate) struct DeliveryProgress {
-    /// The nodes that are present, or lag behind on a link that has not broken.
+    /// The nodes that keep up with this node's writes, and those that lag behind on a link that has
+    /// not broken.
     recipients: Vec<Incarnation>,
     /// Every recipient has these writes, and everything that any recipient wrote before it got
     /// them.
@@ -178,9 +195,10 @@ pub(crate) struct DeliveryProgress {
 }
 
 impl DeliveryProgress {
-    /// Returns true if every recipient has all writes of other processes that `table` has. No late
-    /// write can then reach a recipient after this node's next ops, because this node's own earlier
-    /// ops arrive in order.
+    /// Returns true if every recipient already has all writes of other processes that `table` has.
+    /// This node may then free a record without waiting: no third node's write that the record
+    /// hides is still on its way. This node's own writes need no check, because its ops arrive in
+    /// order.
     pub(crate) fn is_complete<S: Store>(&self, table: &Table<S>) -> bool {
         let of_others = table.seen().iter().filter(|(origin, _)| *origin != table.me()).collect();
         self.recipients.iter().all(|node| table.is_confirmed_by(*node, &of_others))
@@ -192,15 +210,17 @@ impl DeliveryProgress {
 #[derive(Default)]
 pub(crate) struct LeaseContacts {
     contacts: Contacts,
-    /// The last round in which each node could be reached. A node that lags behind confirms no
-    /// writes, but may still receive a new grant, and renew that lease after the link has broken.
+    /// The time of the last round in which each node could be reached. This may be later than the
+    /// node's last confirmation of writes. A lagging node confirms nothing, but may still learn of
+    /// a new lease, and renew that lease after the link has broken.
     last_reached: BTreeMap<Incarnation, Millis>,
     last_round: Millis,
 }
 
 impl LeaseContacts {
-    /// Tells `table` which nodes are absent or forgotten. Does so at most once in `round_ms`
-    /// milliseconds, unless a node was removed.
+    /// Tells `table` since when nodes have been absent (down, cut off or lagging), and which nodes
+    /// the cluster has forgotten. The table keeps the records of timed-out leases that such nodes
+    /// may still renew. Runs at most once in `round_ms` milliseconds, unless a node was removed.
     pub(crate) fn report_to<S: Store>(&mut self, table: &mut Table<S>, now: Millis, round_ms: u64) {
         // Stability stops waiting for a removed node at once, so the leases must learn of the
         // removal at once too.
@@ -243,10 +263,11 @@ impl LeaseContacts {
             if let Some(node) = known.get(&process) {
                 return Some((*node).clone());
             }
-            // This node has never had contact with the process. If a sync is running, wait: it may
-            // bring a peer's record of the last contact. Otherwise assume the worst: the process
-            // may know every lease so far, and has confirmed no write. Leases wait for the process
-            // only if the table had leases before the last two rounds.
+            // This node has never had contact with the forgotten process. If a sync is running,
+            // wait: the sync may bring a peer's note of the last contact. Otherwise assume the
+            // worst: the process may know every lease so far, and has none of our writes. But
+            // timed-out leases are kept for the process only if the table already had leases two
+            // rounds ago.
             table.progress().next().is_none().then(|| ForgottenNode {
                 process,
                 since: now.plus(round_ms),

@@ -12,6 +12,10 @@
 //! shards, so its reset of the remaining shard may cancel the entire 35. And two leaders that
 //! compact at the same time write the same result.
 //!
+//! A *reset* is the write by which a delete cancels the increments in a shard. A *pass* is one scan
+//! over all shards of the table, in short steps. The *roster* lists the processes that may still be
+//! running; any other process has ended.
+//!
 //! Invariant: readers see the same number before and after each step.
 
 use super::ClusterView;
@@ -37,8 +41,8 @@ pub(crate) struct ShardCompactor {
 }
 
 struct CompactionPass {
-    /// The writes that must be stable before the pass begins. So no pass begins while a node is
-    /// absent that lacks them.
+    /// This node's version vector when the pass was created. The pass begins only once these writes
+    /// are stable, so it waits for a node that is down and lacks them.
     after: Arc<VersionVector>,
     /// The cursor of the scan of collections. `None` at its end.
     cursor: Option<u64>,
@@ -66,7 +70,8 @@ impl ShardCompactor {
         self.is_due || self.pass.is_some()
     }
 
-    /// Freezes or compacts the next shards in `transaction`. Returns true if another step can
+    /// Does the next step of the pass in `transaction`: marks the shards of ended processes as
+    /// final (*freezes* them), or combines frozen shards into one. Returns true if another step can
     /// follow at once.
     ///
     /// A node that does not lead only finds out whether there is work. It does not advance past a
@@ -128,8 +133,9 @@ fn counter_names(found: Option<&dyn Collection>, cursor: u64, count: usize) -> (
     (names, next)
 }
 
-/// Freezes or compacts the shards of the element `name`. Returns true if a later pass must continue
-/// the work.
+/// Works on the shards that ended processes have left in the element `name`. Marks them as final
+/// (*freezes* them), or combines them into one if every node has them frozen. Returns true if a
+/// later pass must continue the work.
 fn freeze_or_compact(
     transaction: &mut Transaction<'_>,
     found: &dyn Collection,
@@ -163,14 +169,15 @@ fn freeze_or_compact(
     };
     let ended: Vec<&StoredShard<'_>> = shards.iter().filter(is_final).collect();
     let has_several = ended.len() > 1;
-    // A single shard is frozen only in a large collection. A range tombstone can then delete it
-    // without a reset.
+    // A single shard cannot be combined with anything. Freeze it only in a large collection: a
+    // range tombstone can delete a frozen shard, whereas an unfrozen one would need a write of its
+    // own, a reset.
     if !has_several && found.count() <= max_single_deletes {
         return Ok(false);
     }
-    // Also freeze a frozen shard again if it has siblings, because the write replaces them.
-    // Otherwise another node could replace them by a merged value, which compaction's delete would
-    // miss.
+    // Freeze a shard again if it is frozen but has siblings, because that write replaces the
+    // siblings. Otherwise another node could replace them by a merged value. Compaction would not
+    // have seen that value, so its delete of the shard would leave the value behind.
     let is_open =
         |it: &&&StoredShard<'_>| !is_frozen(it) || cluster.has_siblings(&it.subkey.to_bytes());
     for it in ended.iter().filter(is_open) {
@@ -192,9 +199,10 @@ fn compact(
     all: &[StoredShard<'_>],
     ended: &[&StoredShard<'_>],
 ) -> TxResult {
-    // Keep the shard with the lowest position, which decides the field's order in its hash. Among
-    // those keep the newest: it is the most likely to get a late increment, which then merges with
-    // it, instead of counting twice.
+    // Choose the shard that gets the combined total. Take one with the lowest position, because
+    // that position decides the field's order in its hash. Among those take the newest shard, which
+    // is the most likely to get a late increment. A late version of the kept shard merges with it.
+    // A late version of a deleted shard would bring its total back, which would then count twice.
     let rank = |it: &&&StoredShard<'_>| {
         (Reverse(CounterShard::position(it.subkey.name)), it.entry.original())
     };
@@ -216,8 +224,9 @@ fn total(shards: impl Iterator<Item = CounterShard>) -> CounterTotal {
     shards.filter_map(CounterShard::total).fold(CounterTotal::default(), |total, next| total + next)
 }
 
-/// Writes `shard` as a TTL update, which keeps the old value's timestamp. With a new timestamp, the
-/// shard could outlive a deadline of its collection that has not reached this node yet.
+/// Writes `shard` as a TTL update, which keeps the old value's timestamp. Another node may have
+/// given the collection a TTL that has not reached this node yet. That TTL expires only the records
+/// written before its deadline, so with a new timestamp the shard might never expire.
 fn rewrite(
     transaction: &mut Transaction<'_>,
     found: &StoredShard<'_>,

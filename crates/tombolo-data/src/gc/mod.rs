@@ -8,7 +8,8 @@
 //! - A hash expires on A. B may have added a field before the deadline, and only A's **TTL record**
 //!   will hide that field.
 //! - A deletes a counter. B may go on incrementing its shard, and only A's **reset** will cancel
-//!   the old increments.
+//!   the old increments. A reset is a version of the shard that notes the total which the deleter
+//!   had seen.
 //! - A added an **element** to a hash that then expired on A. If B has extended the TTL, the
 //!   element must come back, and only A has it.
 //!
@@ -28,13 +29,26 @@
 //!
 //! # Bounded memory
 //!
-//! While a node is [absent](cluster_progress), nothing becomes stable. The garbage of keys that the
-//! absent node may know then waits without a limit. The garbage of newer keys waits only while it
-//! fits into [`TableLimits::waiting_bytes`] ([`WaitingKeys`]). Under memory pressure nothing waits
-//! for absent nodes, and the table raises an alarm if that frees garbage which they need.
+//! A node is [*absent*](cluster_progress) while it is down, cut off or lagging, and *present*
+//! otherwise. While a node is absent, nothing becomes stable. The garbage of keys that the absent
+//! node may know then waits without a limit. The garbage of newer keys waits only while it fits
+//! into the *waiting budget*, [`TableLimits::waiting_bytes`] (see [`WaitingKeys`]). Under memory
+//! pressure nothing waits for absent nodes, and the table raises an alarm if that frees garbage
+//! which they need.
 //!
 //! Exception: even then a record stays while a write that it must hide is still on its way between
 //! connected nodes. Such a key is *racing* ([`RacingKeys`]).
+//!
+//! # Other terms
+//!
+//! - The *recipients* are the nodes that still apply this node's ops, even if they lag.
+//! - A write is *settled* once every node has it, and also has all writes that are concurrent with
+//!   it.
+//! - A TTL record *hides* the elements that were written before its *deadline*, once the deadline
+//!   has passed. It also hides those written before its *floor*, the time at which an earlier
+//!   collection under the same key expired.
+//! - A *protected* key is one that the caller does not want touched, such as the key of the write
+//!   for which memory is being freed.
 
 pub(crate) mod cluster_progress;
 pub(crate) mod compaction;
@@ -62,15 +76,16 @@ const BUSY_ROUND_CHANGES: usize = KEYS_PER_ROUND / 2;
 /// protected keys, such as the keys of the write itself.
 const MAX_SKIPPED_PROTECTED_KEYS: usize = 256;
 
-/// The maximum number of keys in a [`NotedKeys`]. The scan finds any further keys later.
+/// The maximum number of keys that a [`NotedKeys`] queues for the next round. The garbage of any
+/// further keys is found later, by the slow scan of all collections.
 const MAX_NOTED_KEYS: usize = 100_000;
 
 /// The approximate memory of a garbage record besides its key and value, in bytes. Most of it is
 /// the record's share of the collection's index.
 const GARBAGE_OVERHEAD: usize = 400;
 
-/// The number of waiting keys that a round revisits while an absent node keeps writes from becoming
-/// stable.
+/// While a node is down, no writes become stable, so most garbage must go on waiting. A round of
+/// garbage collection then checks only about this many of the waiting keys.
 const MAX_REVISITED_KEYS: usize = 256;
 
 /// The result of one step of [`Writer::collect_garbage`](crate::Writer::collect_garbage).
@@ -103,8 +118,8 @@ pub(crate) struct GarbageCollector {
     noted: NotedKeys,
     racing: RacingKeys,
     pub(crate) evictions: RecentEvictions,
-    /// The last expired key that a round has taken, so that the next round continues after it. The
-    /// flag is true if this node was the leader then.
+    /// The last expired key that a round has queued for a visit, so that the next round continues
+    /// after this key. The flag is true if this node was the leader then.
     last_due: Option<(DueCollection, bool)>,
     waiting: WaitingKeys,
     contacts: Contacts,
@@ -113,8 +128,8 @@ pub(crate) struct GarbageCollector {
 }
 
 impl GarbageCollector {
-    /// Notes `key` for the next round if it has garbage. Commits call this for each key from which
-    /// they have removed a record.
+    /// Queues `key` for the next round of garbage collection, if its collection `found` has
+    /// garbage. Commits call this for each key from which they have removed a record.
     pub(crate) fn note(&mut self, key: &[u8], found: Option<&dyn Collection>, now: Millis) {
         self.noted.remove(key);
         self.racing.remove(key);
@@ -127,20 +142,24 @@ impl GarbageCollector {
         self.noted.has(key) || self.racing.has(key)
     }
 
-    /// Returns the approximate bytes of garbage in [`NotedKeys`] and [`RacingKeys`], which the next
-    /// rounds will free. Eviction counts these bytes as free already.
+    /// Returns the approximate bytes of garbage in the keys that are queued for the next round
+    /// ([`NotedKeys`] and [`RacingKeys`]). That garbage will soon be freed, so eviction counts
+    /// these bytes as free already.
     pub(crate) fn noted_bytes(&self) -> usize {
         self.noted.bytes + self.racing.resets.bytes + self.racing.ttl_records.bytes
     }
 
-    /// Returns the number of racing keys, which were postponed to the next round.
+    /// Returns the number of keys that were postponed to the next round, because a write that their
+    /// garbage must hide is still in transit.
     pub(crate) fn postponed_keys(&self) -> usize {
         self.racing.resets.keys.len() + self.racing.ttl_records.keys.len()
     }
 
-    /// Begins a round, if the last round is finished and the next is due. A follower visits only
-    /// the keys in which its own writes have left garbage. Returns true if a follower has found
-    /// work that only the leader may do.
+    /// Begins a *round* of garbage collection: queues the keys that the following steps will visit.
+    /// Does nothing if the last round is unfinished, or the next is not due.
+    ///
+    /// A follower queues only the keys in which its own writes have left garbage. Returns true if a
+    /// follower has found work that only the leader may do.
     pub(crate) fn begin_round<S: Store>(
         &mut self,
         table: &mut Table<S>,
@@ -158,8 +177,9 @@ impl GarbageCollector {
             self.progress = self.contacts.observe(table, now, round);
             self.evictions.forget(self.progress.delivery.settled.writes.seq_of(table.me()));
         }
-        // Restart at the first expired key only if no node is absent. Otherwise the keys that wait
-        // for that node would fill every round.
+        // Each round takes a limited number of expired keys. Start again at the earliest one only
+        // if all nodes keep up. While a node is down, the earliest keys cannot be freed, and would
+        // fill every round.
         let begins_anew = is_time && self.progress.absence.is_none();
         let late = Millis(now.0.saturating_sub(max_drift));
         self.last_due.take_if(|((at, _), led)| begins_anew || *led != leads || *at > late);
@@ -187,11 +207,16 @@ impl GarbageCollector {
         needs_leader
     }
 
-    /// Under memory pressure, finds keys for the next step, unless the current round still has
-    /// some. Protected keys are skipped. Returns true if there is a key to visit.
+    /// Under memory pressure, queues keys with garbage for the next step, unless some are queued
+    /// already. Skips the keys for which `is_protected` returns true. Returns true if there is a
+    /// key to visit.
     ///
-    /// The sources are tried in order: keys that have expired by `due`, waiting keys, the noted
-    /// keys if they exceed their budget, and a scan if a node is absent.
+    /// It takes the first of these sources that has any keys:
+    ///
+    /// - the collections that have expired by `due`;
+    /// - the keys whose garbage waits to become stable;
+    /// - the keys in which this node's writes have left garbage, if there is much of it;
+    /// - a scan of all collections, if a node is down, cut off or lagging.
     pub(crate) fn find_garbage(
         &mut self,
         records: &dyn Records,
@@ -213,9 +238,9 @@ impl GarbageCollector {
             let waiting = self.waiting.keys().filter(|key| !is_protected(key));
             self.keys.extend(waiting.take(limit).map(Box::from));
         }
-        // Evicting a counter writes resets, which are larger than the shards that they replace. If
-        // all of them waited for the next round, evictions would fill the memory, and cause more
-        // evictions.
+        // Evicting a counter cancels its shards by writing resets, which are larger than the shards
+        // that they replace. If all these resets stayed until the next round, evictions would fill
+        // the memory, and cause more evictions.
         let are_many = self.noted.bytes > limits.waiting_bytes || self.noted.is_full();
         if !self.has_work() && are_many {
             self.keys.extend(self.noted.take(is_protected));
@@ -229,8 +254,8 @@ impl GarbageCollector {
         self.has_work()
     }
 
-    /// Returns the number of records since the last call that were freed although an absent node
-    /// may need them.
+    /// Returns the number of records that were freed under memory pressure since the last call,
+    /// although the merge with an unreachable node may need them.
     pub(crate) fn take_freed_early(&mut self) -> u64 {
         mem::take(&mut self.waiting.freed_early)
     }
@@ -248,8 +273,9 @@ impl GarbageCollector {
         self.waiting = WaitingKeys::default();
     }
 
-    /// Visits the round's next keys, and frees their garbage in `transaction`. Protected keys are
-    /// skipped. Returns the losers of type conflicts that were deleted.
+    /// Visits the next queued keys, and frees their garbage in `transaction`. Skips the keys for
+    /// which `is_protected` returns true. Returns the elements that were deleted because concurrent
+    /// writes had given their key another type.
     pub(crate) fn step(
         &mut self,
         transaction: &mut Transaction<'_>,
@@ -290,7 +316,9 @@ impl GarbageCollector {
     }
 }
 
-/// Deletes the elements that readers cannot see, because the key shows a string or another type.
+/// Deletes the elements that have lost a type conflict, and adds them to `losers`. For example,
+/// node A made `k` a string while node B made it a hash. Readers see only the string, so the fields
+/// are deleted.
 fn drop_losers(
     transaction: &mut Transaction<'_>,
     found: &dyn Collection,
@@ -331,19 +359,23 @@ pub(crate) struct ClusterView<'k> {
     pub(crate) seen: Arc<VersionVector>,
     /// The writes that every node has.
     pub(crate) stable: VersionVector,
-    /// See [`ClusterProgress::settled`].
+    /// The writes that every node has, together with all writes that are concurrent with them. See
+    /// [`ClusterProgress::settled`].
     settled: VersionVector,
     absence: Option<Absence>,
-    /// The writes that every present node has. This lags by a few rounds.
+    /// The writes that are known to have reached every node that is not down, cut off or lagging.
+    /// This knowledge is a few rounds old.
     confirmed: VersionVector,
-    /// The checkpoint that has safely reached all [recipients](cluster_progress::DeliveryProgress).
+    /// The writes that have safely reached all nodes that still apply this node's ops (the
+    /// [recipients](cluster_progress::DeliveryProgress)), and the time at which this node had them.
     /// `None` if the recipients already have every write of other processes that this node has, so
     /// that nothing needs to wait for them.
     pub(crate) delivered: Option<Checkpoint>,
     pub(crate) has_remote_peers: bool,
-    /// True if a running sync is bringing versions that this node lacks. These may be older than
-    /// every stable write: a peer's version vector does not cover the versions that the peer got
-    /// after a gap, so stability does not account for them.
+    /// True if a running sync is bringing versions that this node lacks. No TTL record should be
+    /// freed meanwhile, even a stable one, because the sync may bring an old element that the
+    /// record must hide. Stability does not rule that out: a peer that has A.9 but not A.8 does not
+    /// report A.9.
     is_receiving: bool,
     /// A TTL record whose dot is covered by this vector is final: no elements can still arrive for
     /// it, neither by an op nor by a sync that restores them.
@@ -357,14 +389,16 @@ impl<'k> ClusterView<'k> {
     pub(crate) fn of<S: Store>(table: &'k Table<S>, progress: &ClusterProgress) -> ClusterView<'k> {
         let seen = Arc::new(table.seen());
         let stable = table.all_stable();
-        // If all writes are stable, they are settled too, without waiting for a round. That always
-        // holds in a strict table, whose core tracks no other nodes.
+        // If all writes are stable, no concurrent write can be in transit. So they count as settled
+        // at once, without waiting for a round. That always holds in a strict table, whose core
+        // tracks no other nodes.
         let settled = if stable.includes(&seen) { &stable } else { &progress.settled }.clone();
         let limits = table.limits();
         let absence = progress.absence.clone();
-        // A peer that has kept elements which this node reclaimed offers a sync, and only then
-        // confirms the reclaim. So if no such sync is offered or running, the confirmed TTL records
-        // are final.
+        // Suppose that this node has reclaimed expired elements, but a peer has kept them because
+        // it has a later TTL. That peer offers a sync to give them back, before it reports any
+        // further writes. So if no such sync is offered or running, no elements will come back for
+        // the TTL records that the peers have reported.
         let mut final_ttl_records =
             if table.may_restore() { VersionVector::default() } else { progress.confirmed.clone() };
         final_ttl_records.raise(table.me(), table.last_written());
@@ -421,7 +455,8 @@ impl<'k> ClusterView<'k> {
         values > 1
     }
 
-    /// Returns the dot of the latest reset among the concurrent values of `record`.
+    /// Returns the dot of the latest reset among the siblings of the counter shard `record`. A
+    /// reset is the write by which `DEL` or `SET` cancels the shard's increments.
     pub(crate) fn reset(&self, record: &[u8]) -> Option<Dot> {
         CounterShard::latest_reset(self.store, record)
     }
@@ -476,19 +511,20 @@ impl NotedKeys {
     }
 }
 
-/// The keys whose garbage does not fit the waiting budget, but must stay for now, because a write
-/// that the garbage must hide is still in transit ([`KeyVisit::is_racing`]). The next round visits
-/// these keys again.
+/// The keys whose garbage would be freed early to save memory, but must stay for one more round. A
+/// write that the garbage must hide is still in transit between connected nodes, and would become
+/// visible otherwise ([`KeyVisit::is_racing`]). Such a key is called *racing*.
 #[derive(Default)]
 struct RacingKeys {
-    /// The keys with the reset of a counter shard. If their bytes exceed
-    /// [`TableLimits::waiting_bytes`], resets that evictions have written are freed without
-    /// waiting.
+    /// The keys in which the reset of a counter shard must stay, to cancel an increment that is in
+    /// transit. If their bytes exceed [`TableLimits::waiting_bytes`], resets that evictions have
+    /// written are freed without waiting.
     resets: NotedKeys,
     /// The keys of which only the TTL record waits.
     ttl_records: NotedKeys,
-    /// All expired keys up to this key, in the order of their deadlines, are racing. There can be
-    /// thousands of them, so a write that needs memory starts its search after this key.
+    /// Lets a write that needs memory skip expired keys that cannot be freed yet. In the order of
+    /// deadlines, all expired keys up to this one are in `resets` or `ttl_records`. There can be
+    /// thousands of them, so the search starts after this key.
     last_due: Option<DueCollection>,
 }
 
@@ -507,7 +543,9 @@ impl RacingKeys {
         self.ttl_records.remove(key);
     }
 
-    /// Returns up to `count` keys that have expired by `time`, from the first that is not racing.
+    /// Returns up to `count` keys that have expired by `time`, in the order of their deadlines.
+    /// Skips the keys at the beginning that are in this set, because they cannot be freed in this
+    /// round.
     fn expired_behind(
         &mut self,
         records: &dyn Records,
@@ -530,23 +568,27 @@ impl RacingKeys {
     }
 }
 
-/// The keys whose garbage waits to become stable, within the budget [`TableLimits::waiting_bytes`].
-/// The budget goes to the keys that come first. Garbage that must wait although it does not fit is
-/// not listed, and the scan finds it again.
+/// The keys whose garbage is kept until every node has it. While a node is down, this garbage may
+/// take at most [`TableLimits::waiting_bytes`], the *waiting budget*, which goes to the keys that
+/// come first.
+///
+/// Some garbage must be kept even if it exceeds the budget, because the node that is down knows its
+/// key. Such a key is not listed here. The scan of all collections finds it again.
 ///
 /// Invariant: `bytes` is the sum of [`KeyWait::bytes`] over `keys`.
 #[derive(Default)]
 struct WaitingKeys {
     keys: BTreeMap<Box<[u8]>, KeyWait>,
     bytes: usize,
-    /// The stable writes at the last round, if a node was absent then.
+    /// The writes that were stable at the last round, if a node was down, cut off or lagging then.
+    /// The next round compares them to see whether anything more has become stable.
     stable: Option<VersionVector>,
     rounds: usize,
     /// A key whose garbage did not fit the budget, and is being freed in several steps. The
     /// remaining garbage must be freed too, even once it is small enough to fit.
     too_large: Option<Box<[u8]>>,
-    /// The number of records that were freed under memory pressure, although an absent node may
-    /// need them.
+    /// The number of records that were freed under memory pressure, although the merge with an
+    /// unreachable node may need them.
     freed_early: u64,
 }
 
@@ -555,8 +597,9 @@ struct KeyWait {
     bytes: usize,
     /// The key's TTL record, if that was the only garbage left.
     bare: Option<TtlRecord>,
-    /// This node's version vector when `bare` was first found alone. It covers the deletes of the
-    /// elements, which must be stable before the TTL record may go.
+    /// This node's version vector at the visit that first found only the TTL record left. The
+    /// vector covers the deletes of the elements. The TTL record may be freed once these writes are
+    /// stable.
     since: Arc<VersionVector>,
 }
 
@@ -569,17 +612,19 @@ impl WaitingKeys {
         self.keys.keys().map(|key| &key[..])
     }
 
-    /// Returns the keys that the next round revisits. `stable` is `Some` while a node is absent. As
-    /// long as `stable` does not advance, a visit seldom frees anything, so each round gets only
-    /// about [`MAX_REVISITED_KEYS`] of the keys, in rotation.
+    /// Returns the waiting keys that the next round checks again. That is normally all of them.
+    ///
+    /// `stable` is `Some` while a node is down, cut off or lagging, and then has the stable writes.
+    /// If they are the same as in the last round, a check seldom frees anything. So each round then
+    /// gets only about [`MAX_REVISITED_KEYS`] of the keys, in rotation.
     fn next_round(&mut self, stable: Option<VersionVector>) -> impl Iterator<Item = &[u8]> {
         let is_stuck = stable.is_some() && stable == self.stable;
         let turns = if is_stuck { self.keys.len().div_ceil(MAX_REVISITED_KEYS) } else { 1 };
         self.stable = stable;
         self.rounds += 1;
         let all = self.keys.iter().zip(self.rounds..);
-        // A key that began to wait while no node was absent was counted as 0 bytes. Visit that key
-        // at once, so that its bytes count against the budget.
+        // A key that began to wait while all nodes kept up was counted as 0 bytes, because no
+        // memory limit applied then. Visit that key at once, so that its real size is counted.
         let due = all.filter(move |((_, wait), turn)| turn % turns == 0 || wait.bytes == 0);
         due.map(|((key, _), _)| &key[..])
     }
@@ -591,8 +636,9 @@ impl WaitingKeys {
         Some(wait)
     }
 
-    /// Returns the bytes that `records` would take of the waiting budget, or `None` if they may not
-    /// wait.
+    /// Returns the bytes to add to `self.bytes` if the garbage `records` is kept until it is
+    /// stable. Returns `None` if there is no room to keep it: the total would exceed
+    /// [`TableLimits::waiting_bytes`], or the node is under memory pressure.
     fn waiting_bytes_of(
         &self,
         mut records: impl Iterator<Item = Vec<u8>>,
@@ -601,9 +647,9 @@ impl WaitingKeys {
         if cluster.is_under_pressure {
             return None;
         }
-        // If no node is absent, the wait is short, so the rate of writes bounds the memory and no
-        // budget is needed. The exception is a write that follows a lost write of the same process.
-        // It never becomes stable, but that process has ended, and adds no more.
+        // If all nodes keep up, garbage becomes stable soon. So the rate of writes bounds its
+        // memory, and no limit is needed. One exception: if A crashes and A.8 is lost, A.9 never
+        // becomes stable. But A has ended, and adds no more such writes.
         if cluster.absence.is_none() {
             return Some(0);
         }
@@ -648,7 +694,8 @@ impl RecentEvictions {
 enum NextVisit {
     AtOnce,
     Round,
-    /// The key has no garbage, or is among the [`WaitingKeys`], or is left to the scan.
+    /// Neither the next step nor the next round needs to visit the key. It has no garbage, or it is
+    /// among the [`WaitingKeys`], or the scan of all collections will find it again.
     WhenFound,
 }
 
@@ -659,17 +706,19 @@ struct KeyVisit<'v, 't, 'k> {
     cluster: &'v ClusterView<'k>,
     waiting: &'v mut WaitingKeys,
     evictions: &'v RecentEvictions,
-    /// True if the resets in [`RacingKeys`] exceed their budget. Resets that evictions have written
-    /// are then freed without waiting.
+    /// True if the resets of counter shards that were postponed to the next round ([`RacingKeys`])
+    /// take more than [`TableLimits::waiting_bytes`]. Resets that evictions have written are then
+    /// freed without waiting.
     is_crowded: bool,
 }
 
 impl KeyVisit<'_, '_, '_> {
-    /// Frees some of the key's garbage, or lets it wait. `waited` is the key's earlier wait, if
-    /// any.
+    /// Frees some of the key's garbage, or notes that it must be kept for now. `waited` is the
+    /// entry that the key had in [`WaitingKeys`], if any. Returns when to visit the key again.
     ///
-    /// Hidden elements and resets go first. The TTL record goes last, in a later transaction,
-    /// because it is what hides the elements.
+    /// Expired elements and the resets of counter shards are freed first. The TTL record is freed
+    /// last, in a later transaction, because without it the expired elements would be visible
+    /// again.
     fn free(&mut self, waited: Option<KeyWait>) -> Result<NextVisit, TransactionError> {
         let KeyVisit { found, cluster, .. } = *self;
         let now = self.transaction.start.now;
@@ -688,8 +737,9 @@ impl KeyVisit<'_, '_, '_> {
         let before = self.transaction.written();
         let has_no_garbage = self.free_elements(0, bytes.is_some())?;
         let are_many = || found.garbage().nth(cluster.limits.step).is_some();
-        // The first garbage records may have to wait for hours, and must not block the others. So
-        // make a second attempt that starts at a random rank.
+        // Nothing was freed. The first garbage records may have to wait for hours, for a node that
+        // is down, and must not block the others. So make a second attempt that starts at a random
+        // record.
         if self.transaction.written() == before && are_many() {
             let rank = self.transaction.random() as usize;
             self.free_elements(rank, bytes.is_some())?;
@@ -697,8 +747,9 @@ impl KeyVisit<'_, '_, '_> {
         // The TTL record hides the elements that were just freed, so it goes in a later
         // transaction.
         if self.transaction.written() > before {
-            // Remember a key that is too large for the budget. Under memory pressure `bytes` is
-            // always `None`, which then says nothing about the key's size.
+            // Remember a key with more garbage than may be kept waiting, so that the next steps
+            // free the rest too. Skip this under memory pressure: `bytes` is then always `None`,
+            // however small the key is.
             if bytes.is_none() && !cluster.is_under_pressure && are_many() {
                 self.waiting.too_large = Some(found.key().into());
             }
@@ -718,8 +769,9 @@ impl KeyVisit<'_, '_, '_> {
             && !cluster.is_receiving
             && self.has_waited_enough(&name, bytes.is_some())
             && cluster.stable.includes(&since);
-        // If every node has the TTL record and the deadline has passed, each node hides the
-        // elements by itself. Otherwise an absent node that knows the key needs this record.
+        // Decide whether an unreachable node needs this TTL record. If every node has the record
+        // and the deadline has passed, each node hides the elements by itself. Otherwise an
+        // unreachable node that knows the key needs the record.
         let is_needed = !(is_stable && deadline.is_some()) && self.is_known();
         let is_racing =
             has_no_garbage && is_leaving && bytes.is_none() && self.hides_late_elements();
@@ -741,8 +793,10 @@ impl KeyVisit<'_, '_, '_> {
         Ok(NextVisit::WhenFound)
     }
 
-    /// Frees hidden elements and resets from `rank` on, except those that must wait. `fits` is true
-    /// if the key's garbage fits the waiting budget. Returns true if there were no such records.
+    /// Frees expired elements and the resets of counter shards, except those that other nodes may
+    /// still need. Starts at the garbage record with the index `rank`. `fits` is true if there is
+    /// enough memory to keep the key's garbage waiting. Returns true if the key had no such
+    /// records.
     fn free_elements(&mut self, rank: usize, fits: bool) -> Result<bool, TransactionError> {
         let KeyVisit { found, cluster, .. } = *self;
         let now = self.transaction.start.now;
@@ -765,9 +819,10 @@ impl KeyVisit<'_, '_, '_> {
                     !self.has_waited_enough(&name, fits)
                         && self.waits(is_written_elsewhere(subkey, cluster), fits)
                 }
-                // This shard is hidden, and has a reset among its siblings. If its writer has
-                // incremented the shard elsewhere, the shard becomes visible again, and then needs
-                // that reset.
+                // This counter shard has expired with its collection, and one of its siblings is a
+                // reset, which cancels earlier increments. If the shard's writer has incremented it
+                // on another side of a partition, the shard becomes visible again at the merge.
+                // Without the reset, the cancelled increments would count again.
                 _ if cluster.reset(&name).is_some() && !self.has_waited_enough(&name, fits) => {
                     self.waits(is_known || is_written_elsewhere(subkey, cluster), fits)
                 }
@@ -784,27 +839,31 @@ impl KeyVisit<'_, '_, '_> {
         Ok(has_no_garbage)
     }
 
-    /// Returns true if the reset or TTL record in `record` has waited long enough.
+    /// Returns true if `record`, a TTL record or the reset of a counter shard, can be freed without
+    /// making anything visible that it hides.
     ///
-    /// Stability alone is not quite enough. A node may have the record, but not yet a third node's
-    /// writes that the record hides. Those writes would be visible when they arrive. So a record
-    /// that `fits` the budget also waits until it is [settled](ClusterProgress::settled).
+    /// Stability alone is not quite enough. Node B may have the record, but not yet the writes of
+    /// node C that the record hides. Those writes would be visible when they arrive on B. So if
+    /// there is memory to keep the record (`fits`), it also waits until all concurrent writes have
+    /// reached every node, which is called [settled](ClusterProgress::settled).
     fn has_waited_enough(&self, record: &[u8], fits: bool) -> bool {
         let cluster = self.cluster;
         cluster.is_stable(record) && (!fits || cluster.covers(&cluster.settled, record))
     }
 
-    /// Returns true if `subkey` has a reset that must stay even beyond the waiting budget, because
-    /// an increment may be on its way. Without the reset, that increment would bring the shard's
-    /// entire total back. There are two cases:
+    /// Returns true if the counter shard `subkey` has a reset that must be kept even if memory is
+    /// short, because an increment may be in transit. A reset is the write by which a delete
+    /// cancels the shard's total. Without the reset, a late increment would bring that entire total
+    /// back. There are two cases:
     ///
-    /// - An increment that the reset cancels may not have reached every
-    ///   [recipient](cluster_progress::DeliveryProgress).
-    /// - A present node may have made a further increment before it got the reset.
+    /// - An increment that the reset cancels may not have reached every node that applies this
+    ///   node's ops (every [recipient](cluster_progress::DeliveryProgress)).
+    /// - The shard's writer is reachable, and may have made a further increment before it got the
+    ///   reset.
     ///
-    /// Both waits end within a bounded number of rounds. The resets of evictions take memory, and
-    /// so cause further evictions. Such a reset therefore waits only in the second case, and only
-    /// within a budget.
+    /// Both waits end within a bounded number of rounds. A reset that an eviction has written is
+    /// treated differently, because keeping it takes memory, and so causes further evictions. Such
+    /// a reset waits only in the second case, and only while `is_crowded` is false.
     fn is_racing(&self, subkey: Subkey<'_>) -> bool {
         let cluster = self.cluster;
         let is_only_writer = self.transaction.start.rules.is_ordered && !cluster.has_remote_peers;
@@ -829,25 +888,26 @@ impl KeyVisit<'_, '_, '_> {
         }
     }
 
-    /// Like [`KeyVisit::is_racing`], but for the key's TTL record. Returns true if an element from
-    /// before the expiry may not have reached every recipient. Without the TTL record, that
-    /// recipient would show the element until the element's own removal arrives.
+    /// Returns true if the key's TTL record must be kept even if memory is short, because an
+    /// element from before the expiry may still be in transit to some node. Without the TTL record,
+    /// that node would show the expired element until the element's own removal arrives.
+    /// [`KeyVisit::is_racing`] does the same for counters.
     fn hides_late_elements(&self) -> bool {
         let cutoff = self.found.ttl_record().unwrap_or_default().cutoff(self.transaction.start.now);
         self.cluster.delivered.as_ref().is_some_and(|delivered| delivered.time < cutoff)
     }
 
-    /// Decides whether to keep a garbage record that cannot be freed safely yet. Returns true if
-    /// the record `fits` the budget, or `is_needed` by an absent node. Under memory pressure a
-    /// needed record is freed anyway, and counted in `freed_early`.
+    /// Returns true if a garbage record that cannot be freed safely yet is kept. It is kept if
+    /// there is memory for it (`fits`), or if an unreachable node needs it (`is_needed`). Under
+    /// memory pressure a needed record is freed anyway, and counted in `freed_early`.
     fn waits(&mut self, is_needed: bool, fits: bool) -> bool {
         let is_freed_early = is_needed && self.cluster.is_under_pressure;
         self.waiting.freed_early += u64::from(is_freed_early);
         (is_needed || fits) && !is_freed_early
     }
 
-    /// Returns true if an absent node may know the collection, because it was created before the
-    /// last contact with that node.
+    /// Returns true if a node that is down, cut off or lagging may know the collection, because the
+    /// collection was created before the last contact with that node.
     fn is_known(&self) -> bool {
         let Some(absence) = &self.cluster.absence else { return false };
         let creation_time = self.cluster.creation_time(self.found.key());
@@ -855,22 +915,25 @@ impl KeyVisit<'_, '_, '_> {
     }
 }
 
-/// Returns the floor of a TTL record that has no deadline: the time at which an earlier collection
-/// under its key expired.
+/// Returns the *floor* of a TTL record that has no deadline: the time at which an earlier
+/// collection under its key expired. The record's only purpose is then to hide that earlier
+/// collection. `None` for any other TTL record.
 ///
-/// Such a record is reclaimed like an expired one, because stability does not prove that it hides
-/// nothing on other nodes. Suppose that node A crashes while it sends an old element to node B.
-/// B stores the element beyond a gap, so its reports do not name the element. A delete of the
-/// record would make the element visible on B. After a reclaim, B keeps the record and offers it.
+/// The caller reclaims such a record instead of deleting it, because even a stable record may still
+/// hide something on another node. Suppose that node A crashes while it sends an old element to
+/// node B. B has the element, but lacks an earlier write of A, so B's version vector does not cover
+/// the element. A delete of the TTL record would make the element visible on B. After a reclaim, B
+/// keeps the record, and offers it back by a sync.
 ///
-/// A record with a future deadline must not come back, because it would give that deadline to a
-/// collection that a client has created in the meantime.
+/// A record with a future deadline is deleted instead. If it came back, it would give that deadline
+/// to a collection that a client has created in the meantime.
 fn sole_floor(ttl_record: TtlRecord, now: Millis) -> Option<Millis> {
     Some(ttl_record.cutoff(now))
         .filter(|floor| *floor > Millis(0) && ttl_record.expires().is_none())
 }
 
-/// Returns true if the writer of `shard` may be extending it on another side of a partition.
+/// Returns true if the process that increments `shard` is unreachable, and so may still be
+/// incrementing it on another side of a partition.
 fn is_written_elsewhere(shard: Subkey<'_>, cluster: &ClusterView<'_>) -> bool {
     // The shards that a process writes in proposals have its id with all bits inverted.
     let writer = CounterShard::writer(shard.name);

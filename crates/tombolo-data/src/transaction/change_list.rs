@@ -11,12 +11,18 @@
 //!
 //! A script that increments one key a million times would make a million changes. So the list is
 //! *compacted* like a log: a change is dropped if a later change of the same record
-//! [supersedes](ChangeList::supersedes) it. That happens whenever the list has doubled, or reads
-//! have passed over as many changes as it has.
+//! [supersedes](ChangeList::supersedes) it, which means makes it needless. The list is compacted
+//! whenever its size has doubled, and whenever reads have walked over as many changes as the list
+//! has.
 //!
-//! A transaction that runs without the lock does not index a put of an element at once. It collects
-//! consecutive puts in a [`PutRun`], which is the end of the list. Any other change, a savepoint or
-//! a read of that collection first moves them to the indexed changes ([`ChangeList::index_run`]).
+//! Indexing a change takes time. So a transaction that runs without the lock first collects
+//! consecutive puts into one collection in a plain buffer, the *run* ([`PutRun`]). The run is the
+//! end of the list. Before any other change, a savepoint or a read of that collection, its puts are
+//! moved to the indexed changes ([`ChangeList::index_run`]).
+//!
+//! An *attempt* is a part of the transaction that can be undone by itself, such as one command of a
+//! script. Its *savepoint* is the state of the list when it began. Attempts can be nested. Each
+//! change has a *serial number*, which unlike its index is not altered by compaction.
 //!
 //! Invariant: compaction touches only the changes after the innermost savepoint, so no rollback can
 //! need a change that was dropped.
@@ -37,7 +43,8 @@ use tombolo_core::{
 /// Memory in bytes that a change takes beside its key and value.
 pub(crate) const CHANGE_OVERHEAD: usize = 128;
 
-/// Bytes that a list must have gained since its savepoint before it is compacted.
+/// A change list is not compacted for its size until it has grown by this many bytes since the
+/// innermost savepoint.
 const MIN_COMPACTED_BYTES: usize = 64 << 10;
 
 /// Number of changes for which a list keeps its memory after a transaction.
@@ -52,8 +59,8 @@ const UNINDEXED: &str = "the run is indexed before its changes are read";
 /// never fits into the store's format for small collections.
 const MIN_PAGED_ELEMENTS: usize = 2_048;
 
-/// The longest value that a [`PutRun`] takes, in bytes. Copying a longer value twice costs more
-/// than the run saves.
+/// The longest value that a [`PutRun`] buffers, in bytes. A buffered value may be copied a second
+/// time when it is indexed. For a longer value, that copy costs more than the buffering saves.
 const MAX_VALUE_BYTES: usize = 16 << 10;
 
 /// The buffer capacity that a [`PutRun`] keeps for reuse, in bytes.
@@ -68,9 +75,11 @@ pub(crate) enum ChangeKind {
     /// Removes the value. If the change has an expiry, the record is only *reclaimed*: it is freed
     /// as having expired at that time, and a node with a later TTL may restore it.
     Delete,
-    /// Removes only the copy that this owner has of an object in a bag.
+    /// In a bag table, several owners can each have a copy of the same value. This removes only the
+    /// copy of the given owner.
     RemoveOwnerCopy(Incarnation),
-    /// Writes a new value. The owner is `None` if the value belongs to the requester.
+    /// Writes a new value, with its owner. `None` means that the owner is the process that has
+    /// requested the write.
     Put(Option<Incarnation>),
     /// Gives a value a new expiry. Names the value's owner, and the original write that made the
     /// value.
@@ -118,9 +127,10 @@ impl ChangeKind {
                 Change::Put { value, expires, owner: self.owner().or(Some(requester)) }
             }
             ChangeKind::UpdateTtl(_, original) => {
-                // By default, the core applies a TTL update to the newest sibling. The newest
-                // sibling of a counter shard may be a reset that was written after its key's
-                // deadline. So name the original write explicitly.
+                // By default, the core applies a TTL update to the record's newest sibling. But in
+                // a counter shard, the newest sibling may be a reset (which cancels increments)
+                // that was written after the key had expired. So name the original write
+                // explicitly.
                 let is_given = role.is_some_and(RecordRole::is_shard) && !self.updates_staged_put();
                 let owner = self.owner().unwrap_or(requester);
                 Change::UpdateTtl { value, expires, owner, original: is_given.then_some(original) }
@@ -151,7 +161,9 @@ impl StagedChange {
     }
 }
 
-/// The bytes that [`ChangeList::patch`] has overwritten in a change from before the savepoint.
+/// The undo record of [`ChangeList::patch`], which edits a staged string in place. It saves the
+/// overwritten bytes if the string was put before the savepoint, so that a rollback can restore
+/// them.
 struct Patch {
     /// The index of the change.
     change: usize,
@@ -172,7 +184,7 @@ pub(crate) struct ListSavepoint {
     serial: u64,
     /// Size of the changes after this savepoint when they were last compacted, in bytes.
     compacted_size: usize,
-    /// [`ChangeList::visited`] at that time.
+    /// The value of [`ChangeList::visited`] when the list was last compacted.
     compacted_visits: usize,
 }
 
@@ -180,11 +192,12 @@ pub(crate) struct ListSavepoint {
 #[derive(Default)]
 pub(crate) struct ChangeList {
     changes: Vec<StagedChange>,
-    /// The changes after `changes`, which are not indexed yet.
+    /// The latest puts, which follow `changes` and are only buffered, not indexed yet.
     ///
-    /// Invariant: they are after the `savepoint`, and `collections` has their key.
+    /// Invariant: these puts were made after `savepoint`, and `collections` has the key of their
+    /// collection.
     pub(crate) run: PutRun,
-    /// True if puts may join the `run`.
+    /// True if new puts may be buffered in `run`.
     collects_runs: bool,
     /// The changed records, each with the index of its last change.
     records: KeyMap<Option<u32>>,
@@ -199,11 +212,12 @@ pub(crate) struct ChangeList {
     /// node can always be emptied.
     bytes: usize,
     next_serial: u64,
-    /// Number of changes that [`ChangeList::of_record`] has returned.
+    /// Number of changes that [`ChangeList::of_record`] has returned. If reads walk over many
+    /// changes, the list is compacted.
     visited: Cell<usize>,
     /// The HLC timestamp that the first change would get.
     first_timestamp: Timestamp,
-    /// True in a bag where each owner has its own copy of an object.
+    /// True in a bag table in which each owner that adds a value gets its own copy of that value.
     keeps_copies: bool,
 }
 
@@ -220,8 +234,8 @@ impl ChangeList {
         self.keeps_copies = keeps_copies;
     }
 
-    /// Lets consecutive puts collect in the [run](PutRun). The list must not be encoded afterwards,
-    /// because [`ChangeList::iter`] omits the run.
+    /// Allows the list to buffer consecutive puts in a [`PutRun`]. The list must not be encoded for
+    /// other nodes afterwards, because [`ChangeList::iter`] omits the buffered puts.
     pub(crate) fn collect_runs(&mut self) {
         self.collects_runs = true;
     }
@@ -263,13 +277,15 @@ impl ChangeList {
         self.changes[start..].iter().map(|change| self.with_record(change))
     }
 
-    /// Returns all changes before the run, each with the key of its record.
+    /// Returns all changes, each with the key of its record. Omits the puts that are buffered in
+    /// `run`.
     #[inline]
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &StagedChange)> + Clone {
         self.changes.iter().map(|change| self.with_record(change))
     }
 
-    /// Returns the keys of the records that were changed before the run, each once.
+    /// Returns the keys of the changed records, each once. Omits the puts that are buffered in
+    /// `run`.
     pub(crate) fn records(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.records.keys().map(|record| &record[..])
     }
@@ -333,8 +349,9 @@ impl ChangeList {
             ChangeKind::Put(_) => None,
             ChangeKind::UpdateTtl(_, original) => Some(original),
         };
-        // Keep the timestamp within the millisecond of the transaction, because a TTL record hides
-        // elements by their timestamps.
+        // Keep the timestamp within the transaction's millisecond. A collection's TTL record
+        // expires only the elements that were written before its deadline, so a later timestamp
+        // could make the element outlive its collection.
         let Timestamp(first) = self.first_timestamp;
         Some(EntryRef {
             dot: Dot { origin: STAGED, seq: 0 },
@@ -376,7 +393,8 @@ impl ChangeList {
         self.push_indexed(record, collection, kind, value, expires);
     }
 
-    /// Moves the puts of the run to the indexed changes, and drops their pages.
+    /// Moves the puts that are buffered in `run` to the indexed changes, where reads find them.
+    /// Drops any pages that were built from these puts.
     #[inline]
     pub(crate) fn index_run(&mut self) {
         if !self.run.is_empty() {
@@ -500,7 +518,8 @@ impl ChangeList {
         self.savepoint.compacted_visits = self.visited.get();
     }
 
-    /// Returns false for each change from the index `first` on that a later one supersedes.
+    /// Returns one flag for each change from the index `first` on. The flag is false if a later
+    /// change makes that change needless.
     fn needed_changes(&self, first: usize) -> Vec<bool> {
         let mut is_needed = vec![true; self.changes.len() - first];
         // The collections that a later range tombstone deletes.
@@ -512,10 +531,10 @@ impl ChangeList {
             if !is_needed[offset] {
                 continue;
             }
-            // A range tombstone cannot cover an element that its own transaction has put, so the
-            // transaction deletes such an element explicitly. Drop the put in that case. Otherwise
-            // every node would have to search the collection for elements that survive the
-            // tombstone.
+            // A range tombstone deletes elements by their dots, so it cannot delete an element that
+            // its own transaction has put. The transaction deletes such an element explicitly. Drop
+            // the put in that case. Otherwise every node would have to search the collection for
+            // elements that survive the tombstone.
             let supersedes_all =
                 later.kind == ChangeKind::Delete && deleted.contains(&later.collection);
             let previous = |index: &usize| self.changes[*index].previous_from(first);
@@ -553,7 +572,8 @@ impl ChangeList {
                 owner == earlier_owner
             }
             (kind, _) if kind == earlier.kind => true,
-            // In such a bag, a put does not replace the copies of other owners.
+            // In a bag with one copy for each owner, a put leaves the copies of other owners in
+            // place. So the earlier change may still matter.
             (ChangeKind::Put(_), _) if self.keeps_copies => false,
             // If a stream's deadline passes before the commit, the commit writes only the stream's
             // deletes (see `LateKeys`). So the earlier delete may still be needed.
@@ -588,8 +608,8 @@ impl ChangeList {
         std::mem::replace(&mut self.savepoint, savepoint)
     }
 
-    /// Ends the innermost attempt: makes `outer` the savepoint again, and drops the patches that a
-    /// rollback to `outer` does not need.
+    /// Ends the innermost attempt: makes `outer` the savepoint again. Drops the undo records
+    /// (`patches`) that a rollback to `outer` does not need.
     #[inline]
     pub(crate) fn end_attempt(&mut self, outer: ListSavepoint) {
         let is_needless = |patch: &mut Patch| patch.change >= outer.changes;
@@ -651,8 +671,8 @@ fn index_in(map: &mut KeyMap<Option<u32>>, key: &[u8]) -> u32 {
     known.unwrap_or_else(|| map.insert_full(Bytes::copied(key), None).0) as u32
 }
 
-/// The latest changes of a change list, as long as they only put elements without an expiry into
-/// one collection.
+/// A buffer for the latest changes of a change list, called a *run*. It is used as long as these
+/// changes only put elements without an expiry into one collection.
 ///
 /// `RESTORE` of a list with a million elements makes a million changes, and reads none of them
 /// back. Indexing each change would take longer than all other work. So a run only copies such
@@ -685,7 +705,8 @@ struct RunPut {
     end: usize,
 }
 
-/// The pages with some consecutive puts of a run.
+/// Pages in the store's format, built from some consecutive puts of a [`PutRun`]. The commit can
+/// insert them into the table as they are.
 pub(crate) struct RunPages {
     /// The indexes of those puts in the run.
     pub(crate) puts: Range<usize>,
@@ -768,7 +789,8 @@ impl PutRun {
         &self.bytes[put.start + self.prefix_length..put.value_start]
     }
 
-    /// Packs a long run into the store's pages, with one row for each put. `origin` will make the
+    /// If the run has thousands of puts, packs them into pages, the blocks in which the store keeps
+    /// a collection. Each put becomes one row of a page. `origin` is the process that will make the
     /// writes, and `meta` is their metadata.
     ///
     /// The rows of a page have consecutive dots, so the puts of a hash, a set or a sorted set are
@@ -799,8 +821,9 @@ impl PutRun {
             .len()
     }
 
-    /// Returns the indexes of the longest sequence of puts that is sorted as a page needs it. For
-    /// example, in a restored stream these are the entries, without the record of their run.
+    /// Returns the indexes of the longest sequence of consecutive puts that are in the order of a
+    /// page. For example, `RESTORE` of a stream puts the entries in ascending order, and also a
+    /// bookkeeping record that is out of that order. The result is then the entries.
     fn longest_ascending(&self) -> Range<usize> {
         let sort_key = |put: &RunPut| (put.order, self.name_of(put));
         let mut longest = 0..0;
@@ -847,8 +870,9 @@ pub(crate) struct EncodedChange<'a> {
     pub(crate) effect: EncodedKind,
 }
 
-/// A [`ChangeKind`] as it is sent. A TTL update does not name its original write, because the node
-/// that replays the change finds that in its table. A number is the incarnation of an owner.
+/// A [`ChangeKind`] as it is sent to other nodes. A TTL update does not name its original write,
+/// because the node that replays the change finds that write in its own table. The `u64` in a
+/// variant is the incarnation of the value's owner.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum EncodedKind {
     Put,
@@ -865,7 +889,8 @@ impl<'a> EncodedChange<'a> {
         EncodedChange { record, value, expires: None, effect }
     }
 
-    /// Encodes `change` of `record`. With `keeps_copies`, a TTL update names the owner of its copy.
+    /// Encodes `change` of `record`. `keeps_copies` is true in a bag that stores a separate copy of
+    /// a value for each owner. A TTL update then says whose copy it updates.
     pub(crate) fn of(
         (record, change): (&'a [u8], &'a StagedChange),
         keeps_copies: bool,

@@ -25,8 +25,9 @@ use tombolo_core::{Change, EntryRef, Incarnation, Millis, NeedsStaging, Savepoin
 
 type DirectResult = Result<(), NeedsStaging>;
 
-/// Bytes of writes beyond which a transaction is staged. Readers wait for a direct transaction,
-/// and it keeps every version of a record, where a staged one compacts them.
+/// A transaction that writes more than this many bytes must be staged. A direct transaction blocks
+/// the readers of its keys. It also keeps every write to a record, whereas a staged one drops the
+/// writes that it has overwritten.
 const MAX_DIRECT_BYTES: usize = 1 << 20;
 
 /// The operations that a direct transaction needs from its table. The trait erases the store's
@@ -44,8 +45,9 @@ trait DirectTable {
     fn abort(&mut self);
 }
 
-/// A table with an open direct transaction. Dropping it aborts the transaction if that is still
-/// open. So a panic in a command does not leave readers waiting for ever.
+/// A table on which a direct transaction has begun. Dropping this guard aborts the transaction,
+/// unless `is_open` was set to false. So a panic in a command does not leave readers waiting for
+/// ever.
 pub(crate) struct OpenTable<'t, S: OpenKeys> {
     pub(crate) writer: TableWriter<'t, S>,
     pub(crate) is_open: bool,
@@ -112,7 +114,7 @@ pub(crate) struct Direct<'a> {
     savepoint: Savepoint,
     /// Bytes that the transaction may still write.
     free_bytes: usize,
-    /// True once a key was opened.
+    /// True once the transaction has read or written a key.
     has_opened: bool,
     /// `Some` once the transaction must be rolled back and run again as a staged one. Contains the
     /// units of work that the meter had counted at that moment.
@@ -158,8 +160,8 @@ impl<'a> Direct<'a> {
         self.table.note_use_of_string(key);
     }
 
-    /// Returns true once a key is open. Reading that key through `Records` would then block for
-    /// ever.
+    /// Returns true once the transaction has read or written a key. Readers of such a key wait for
+    /// the commit, so the transaction would block for ever if it read the key through `Records`.
     pub(crate) fn has_opened(&self) -> bool {
         self.has_opened
     }

@@ -12,8 +12,9 @@
 //! - A **direct** transaction holds the table's lock, and edits the keys in place with an undo
 //!   journal ([`direct`]). This is the fast path of short commands.
 //! - A **staged** transaction lists its changes ([`change_list`]), and reads them back from clones
-//!   of its keys ([`staged`]). Its commit replays the list. Long commands, proposals and strict
-//!   tables are staged, because they lack the lock or may not assign dots.
+//!   of its keys ([`staged`]). Its commit replays the list. Long commands are staged because they
+//!   lack the lock. Proposals and the transactions of strict tables are staged because their writes
+//!   get dots only later: on the leader, or when the Raft entry is applied.
 //! - A **read-only** transaction has neither state, and its writes fail.
 //!
 //! Code that cannot work in place, such as a scan, first calls [`Transaction::stage`]. Both kinds
@@ -31,6 +32,20 @@
 //! The last sections of the file can be skipped at first reading. They handle keys whose siblings
 //! need a conflict function, reads after a lease was revoked, clean-ups that must protect some
 //! records, and the [`Announcement`]s from which keyspace notifications are made.
+//!
+//! # Terms
+//!
+//! - A *proposal* is a transaction that runs on a follower, and is sent to the leader, which
+//!   validates its reads and commits its writes.
+//! - The [`Meter`] counts a transaction's work, and *halts* the transaction when its *allowance* is
+//!   used up. A *short* transaction has a fixed allowance. A *long* one has a *proportional*
+//!   allowance, which grows with the size of each key that it reads.
+//! - An *attempt* is a part of a transaction that can be undone by itself, such as one command of a
+//!   script. It begins at a *savepoint*.
+//! - A key is *open* once a direct transaction has used it, or a staged one has cloned or changed
+//!   its collection.
+//! - A *bag* is a table with several values, called *objects*, under each key.
+//! - A *conflict function* is a conflict policy that is written by the application.
 
 pub(crate) mod change_list;
 pub(crate) mod direct;
@@ -61,9 +76,12 @@ use tombolo_core::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Units of work that a scan is charged for one call of the table's conflict function. A long
-/// transaction's allowance grows by more than this for each key. So a scan of many conflicts may
-/// become a long transaction, but never exceeds that allowance.
+/// The work that a scan is charged for one call of the table's conflict function, in the units of
+/// the [`Meter`].
+///
+/// A scan over many conflicts may exceed the limit of a short transaction, and then runs again as a
+/// long one. The limit of a long transaction grows by more than this amount for each key, so the
+/// second run can always finish.
 const FUNCTION_CALL: u64 = 256;
 
 /// The maximum number of bytes of announcements that one write of [`Announcement::RECORD`] carries.
@@ -85,10 +103,11 @@ pub struct Transaction<'a> {
     pub(crate) start: TransactionContext,
     /// The fingerprints of the reads so far. `None` unless the transaction is optimistic.
     pub(crate) reads: Option<ReadSet>,
-    /// The table's [version](Records::version), as long as all reads have seen the same one. `None`
-    /// once the table has changed between two reads.
+    /// The table's change counter ([`Records::version`]), as long as it was the same at every read.
+    /// `None` once the table has changed between two reads.
     pub(crate) version: Option<u64>,
-    /// True if a read has met a conflict that was not decided. See [`Transaction::check_decided`].
+    /// True if a read has found siblings, and the table's conflict function has not chosen among
+    /// them. The transaction must not commit then: see [`Transaction::check_decided`].
     pub(crate) is_unresolved: bool,
     /// The state of a staged transaction. Boxed, because every command moves its transaction.
     pub(crate) staged: Option<Box<Staged>>,
@@ -97,15 +116,17 @@ pub struct Transaction<'a> {
     /// Invariant: at most one of `direct` and `staged` is set. With neither, the transaction is
     /// read-only.
     pub(crate) direct: Option<Direct<'a>>,
-    /// The meter of the work. `None` if the work has no limit.
+    /// Counts the transaction's work, and halts the transaction at a limit. `None` if there is no
+    /// limit.
     pub(crate) meter: Option<Meter>,
-    /// The snapshot of a bag's index, once a read has needed it.
+    /// In a bag table (several values for each key), the snapshot of the store's index of all
+    /// values. It is taken by the first read that needs it.
     pub(crate) bag: Option<Box<TransactionBag>>,
     /// The stored collection that was found last. It saves lookups, because most commands need
     /// their collection more than once.
     last_collection: Option<Arc<dyn Collection>>,
-    /// Hashes of the keys for which the allowance was already raised: see
-    /// [`Transaction::earn_once`].
+    /// A long transaction's limit on work grows once for each key that it reads. These are the
+    /// hashes of the keys that were counted already: see [`Transaction::earn_once`].
     earned_for: HashTable<u64>,
     /// An upper bound of the number of keys that were looked up.
     lookups: usize,
@@ -131,9 +152,11 @@ pub struct TransactionContext {
     pub(crate) now: Millis,
     /// The HLC timestamp that the table's next write would get.
     pub(crate) timestamp: Timestamp,
-    /// The configuration version that the table's next write would get.
+    /// The version of the table's configuration with which the table's next write would be marked.
+    /// It counts how often the table was altered.
     pub(crate) config_version: u8,
-    /// The process id in the names of new counter shards and list positions.
+    /// The process id that the transaction puts into the names of new counter shards and list
+    /// elements, so that they differ from the names that other processes choose.
     pub(crate) writer: Incarnation,
     /// The leader, as far as this node knows. In a strict table it equals `writer`.
     pub(crate) leader: Incarnation,
@@ -148,11 +171,13 @@ pub struct TransactionContext {
     pub(crate) leads_all: bool,
     /// True if the cluster has forgotten a node, which may still be running and leading elsewhere.
     pub(crate) has_forgotten: bool,
-    /// True if the table is zonal, or was zonal before an alteration.
+    /// True if the table's consistency mode is `zonal`, or was `zonal` before the table was
+    /// altered.
     pub(crate) has_been_zonal: bool,
-    /// True if the keys of a bag are shown as sets.
+    /// True if the table is a bag, and the transaction presents the values under each key as a
+    /// Redis set. See [`Transaction::show_sets`].
     pub(crate) has_sets: bool,
-    /// The lease that new values belong to.
+    /// The client lease that owns the values which the transaction writes, if any.
     pub(crate) lease: Option<LeaseId>,
     /// The last unique number that `writer` has used in this table, for example in the name of a
     /// counter shard or a list position.
@@ -197,9 +222,10 @@ impl TransactionContext {
     /// Returns this context for a proposal: a transaction that runs here, and is committed by the
     /// leader.
     ///
-    /// A proposal writes under the process id with all bits inverted, and so has counter shards of
-    /// its own. This process may increment its usual shards before the leader commits, and one of
-    /// the two increments would then be lost.
+    /// A proposal uses the process id with all bits inverted as its `writer`, and so has counter
+    /// shards of its own. Suppose that it used the process's usual shard. The process might
+    /// increment that shard locally before the leader commits the proposal. Both writes would start
+    /// from the same old total, so one of the two increments would be lost.
     #[must_use]
     pub fn proposing(self) -> TransactionContext {
         TransactionContext {
@@ -231,7 +257,8 @@ pub struct ReadWriteSet {
     pub(crate) start: TransactionContext,
     pub(crate) reads: Option<ReadSet>,
     pub(crate) staged: Box<Staged>,
-    /// The meter. Its supervisor keeps the memory for the writes reserved until they are made.
+    /// The transaction's meter. A long transaction has reserved memory for its writes through the
+    /// meter, so the meter must live until the writes are made.
     pub(crate) meter: Option<Meter>,
 }
 
@@ -248,12 +275,14 @@ impl ReadWriteSet {
     }
 }
 
-/// The snapshot of a bag's index that a transaction reads.
+/// A transaction's snapshot of the index of a bag table, and what the snapshot still lacks of the
+/// transaction's own writes. `types/bag.rs` brings the snapshot up to date before each read.
 pub(crate) struct TransactionBag {
     pub(crate) snapshot: Box<dyn BagSnapshot>,
     /// The records that the transaction has written, and that `snapshot` does not reflect yet.
     pub(crate) changed: BTreeSet<Vec<u8>>,
-    /// Number of the transaction's revocations whose records were added to `changed`.
+    /// How many of the leases that the transaction has revoked are accounted for: the records of
+    /// these leases were added to `changed`.
     pub(crate) revocations: usize,
 }
 
@@ -266,8 +295,9 @@ impl<'a> Transaction<'a> {
         let mut transaction = Transaction::new(records, start);
         transaction.reads = Some(ReadSet::default());
         transaction.version = records.version();
-        // Use a put run only if this node commits the transaction. A proposal or a strict table
-        // encodes its changes for other nodes, and the encoder reads only indexed changes.
+        // Let the change list collect consecutive puts in a plain buffer (`PutRun`), but only if
+        // this node commits the transaction. A proposal or a strict table encodes its changes for
+        // other nodes, and the encoder would miss the puts in that buffer.
         let commits_here = !start.is_proposal && !start.rules.is_strict;
         if let Some(staged) = transaction.staged.as_mut().filter(|_| commits_here) {
             staged.changes.collect_runs();
@@ -332,9 +362,12 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Prepares the transaction for the next request in the same Raft entry. Restores the context
-    /// `start`, which the last request may have changed. The changes so far stay, and become final.
-    /// The unique and random numbers continue.
+    /// Prepares the transaction for the next request. In a strict table, all requests of one Raft
+    /// entry run in the same transaction.
+    ///
+    /// Restores the context `start`, which the last request may have changed. Only the unique
+    /// numbers and the random numbers continue where they were. The changes so far stay, and can no
+    /// longer be rolled back or altered.
     pub(crate) fn restart(&mut self, start: TransactionContext) {
         self.start =
             TransactionContext { unique: self.start.unique, seed: self.start.seed, ..start };
@@ -347,9 +380,10 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Prepares the commit of an [optimistic](Self::optimistic) transaction whose last writes have
-    /// added thousands of elements to one collection. Builds their pages now, so that the commit
-    /// holds the table's lock only to link them in. Does nothing for any other transaction.
+    /// Speeds up the commit of an [optimistic](Self::optimistic) transaction whose last writes have
+    /// added thousands of elements to one collection. Packs these elements into the store's pages
+    /// now, without the table's lock, so that the commit only has to insert the finished pages.
+    /// Does nothing for any other transaction.
     ///
     /// `requester` is the process that has asked for the writes. Call this right before
     /// [`Transaction::finish`]. Readers see the same result without this call. Returns the number
@@ -422,8 +456,9 @@ impl<'a> Transaction<'a> {
         self.direct.as_ref().map_or_else(staged, Direct::written)
     }
 
-    /// Keeps later writes from superseding the changes so far, so that watchers see each of these
-    /// changes. Returns their number. They must not be rolled back afterwards.
+    /// Keeps the changes so far from being dropped when a later write changes the same record, so
+    /// that watchers see each of these changes. Returns the number of changes. The caller must not
+    /// roll them back afterwards.
     pub(crate) fn mark_changes_final(&mut self) -> usize {
         let Some(staged) = &mut self.staged else { return self.written() };
         staged.changes.mark_final();
@@ -455,8 +490,9 @@ impl<'a> Transaction<'a> {
     pub fn roll_back(&mut self) {
         self.direct.iter_mut().for_each(Direct::roll_back);
         if self.staged.as_deref_mut().is_some_and(Staged::roll_back) {
-            // The rollback has invalidated the bag's snapshot, and possibly clones. The next read
-            // must apply the remaining changes to them again, so charge for that work.
+            // The rollback has dropped the clones of collections that contained the undone writes,
+            // and the snapshot of a bag's index is dropped here. The next read must build them
+            // again from the remaining changes, so charge for that work.
             self.bag = None;
             let _ = self.charge(WRITE * self.written() as u64, 0);
         }
@@ -464,13 +500,15 @@ impl<'a> Transaction<'a> {
 
     // ---- Time, settings and random numbers ----
 
-    /// Returns the time of the transaction as a cluster time, in whole milliseconds.
+    /// Returns the time at which the transaction runs, in whole milliseconds. It is a *cluster
+    /// time*: the time on which most nodes agree, whatever this machine's clock shows.
     #[inline]
     pub fn now(&self) -> SystemTime {
         self.offset().shown(self.start.now)
     }
 
-    /// Returns the offset between the times of users and those of the records.
+    /// Returns the offset between the cluster time, which users see, and the table's own time,
+    /// which is stored in the records. The two differ only in a strict table.
     #[inline]
     pub(crate) fn offset(&self) -> ClockOffset {
         self.start.rules.clock_offset
@@ -514,13 +552,15 @@ impl<'a> Transaction<'a> {
         mixed ^ mixed >> 31
     }
 
-    /// Returns a number that is greater than `floor`, and than all that this writer has used.
+    /// Returns a number that is greater than `floor`, and greater than every number that this
+    /// process has taken before in this table. Such numbers make the names of counter shards and
+    /// list elements unique.
     pub(crate) fn unique_above(&mut self, floor: u64) -> u64 {
         unique_above(&mut self.start.unique, floor)
     }
 
-    /// Returns a new id, for example for a stream's run. It is unique among all writers, unless two
-    /// 64-bit hashes collide.
+    /// Returns a new 8-byte id. For example, a stream uses such an id for the entries that one
+    /// writer adds. The id is unique among all writers, unless two 64-bit hashes collide.
     pub(crate) fn new_name(&mut self) -> [u8; 8] {
         xxh3_64_with_seed(&self.unique_above(0).to_be_bytes(), self.start.writer.0).to_be_bytes()
     }
@@ -546,8 +586,9 @@ impl<'a> Transaction<'a> {
         self.meter.as_ref()
     }
 
-    /// [`Transaction::stage`] stops a direct transaction by exhausting its meter. This undoes that,
-    /// so that the second run has the rest of the allowance.
+    /// Gives the meter its unused work back before a direct transaction is run again as a staged
+    /// one. [`Transaction::stage`] has stopped the first run by using up the meter, and the second
+    /// run would otherwise halt at once.
     #[inline]
     pub(crate) fn rewind_meter(&self) {
         if let Some(spent) = self.direct.as_ref().and_then(Direct::work_before_restart) {
@@ -570,25 +611,26 @@ impl<'a> Transaction<'a> {
     /// Charges the lookup of `key`.
     #[inline]
     pub(crate) fn charge_lookup(&mut self, key: &[u8]) -> Result<(), TransactionError> {
-        // A proportional allowance marks a long transaction. It must be staged, because readers
-        // wait for a direct one.
+        // Only a long transaction has a proportional allowance. It must be staged, because a direct
+        // transaction blocks the readers of its keys until it commits.
         if self.meter.as_ref().is_some_and(Meter::is_proportional) && !self.stage() {
             return Err(TransactionError::Halted);
         }
         self.charge(LOOKUP, key.len())
     }
 
-    /// Restarts a long allowance if half of its fixed part is spent. This is for a caller that
-    /// limits the total work in another way. A short allowance, and a meter that has halted, stay
-    /// as they are.
+    /// Resets a long transaction's limit on work, if the transaction has done about half a second
+    /// of work since the last reset. This is for a caller that limits the total work in another
+    /// way. Does nothing in a short transaction, or if the meter has already halted.
     pub fn renew_allowance(&mut self) {
         if self.meter.as_ref().is_some_and(Meter::renew) {
             self.earned_for.clear();
         }
     }
 
-    /// Raises a proportional allowance by the size of `key`, once for each key. `size` returns the
-    /// numbers of items and bytes.
+    /// Lets a long transaction do more work, in proportion to the size of `key`. Each key counts
+    /// only once, so that an endless loop over one key still reaches the limit. `size` returns the
+    /// key's number of elements, and its bytes.
     pub(crate) fn earn_once(&mut self, key: &[u8], size: impl FnOnce() -> (usize, usize)) {
         let Some(meter) = self.meter.as_ref().filter(|it| it.is_proportional()) else { return };
         let hash = xxh3_64_with_seed(key, self.start.writer.0);
@@ -599,9 +641,9 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Requests the memory that the commit will need from the meter's supervisor. The commit copies
-    /// keys and values for the table, for its index and for the peers. The meter halts if the
-    /// memory is denied.
+    /// Reserves the memory that the commit will need, by asking the meter's supervisor, which
+    /// grants memory to long transactions. The commit copies keys and values for the table, for its
+    /// index and for the peers. If the memory is denied, the meter halts the transaction.
     pub fn charge_commit(&self) {
         let Some((meter, changes)) = self.meter.as_ref().zip(self.changes()) else { return };
         let copies = |of_deletes: bool| -> usize {
@@ -616,9 +658,12 @@ impl<'a> Transaction<'a> {
 
     // ---- Validation and statistics of reads ----
 
-    /// Returns true if no key in `condition` has changed, neither in the table nor through an
-    /// earlier request in this transaction. An optimistic transaction then adds these keys to its
-    /// reads, so that the commit checks them again.
+    /// Checks a request's precondition: the keys that it has watched or read before, listed in
+    /// `condition`. Returns true if none of them has changed, neither in the table nor through an
+    /// earlier request in this transaction.
+    ///
+    /// An optimistic transaction then adds these keys to its own reads, so that the commit checks
+    /// them again.
     pub(crate) fn requires(&mut self, condition: &ReadSet) -> bool {
         let reads_open_keys = |direct: &Direct<'_>| direct.has_opened() && !condition.is_empty();
         if self.direct.as_ref().is_some_and(reads_open_keys) && !self.stage() {
@@ -649,8 +694,9 @@ impl<'a> Transaction<'a> {
         self.lookups <= 1
     }
 
-    /// Counts a read that no commit validates, so that the transaction can still tell if all its
-    /// reads show one state of the table.
+    /// Notes a read for which no fingerprint is kept, so that the commit will not validate it. The
+    /// read must still count for [`Transaction::is_single_read`] and
+    /// [`Transaction::saw_one_moment`].
     pub(crate) fn note_unvalidated_read(&mut self) {
         self.lookups += 1;
         self.version.take_if(|first| Some(*first) != self.records.version());
@@ -677,9 +723,9 @@ impl<'a> Transaction<'a> {
         self.records.prefetch(&mut keys);
     }
 
-    /// Calls `inspect` with the string and the collection under `key`, including the transaction's
-    /// own writes, and with the meter. A long transaction's allowance is raised by the size of the
-    /// key.
+    /// Calls `inspect` with the string under `key`, the collection under `key`, and the meter. The
+    /// string and the collection include the transaction's own writes. In a long transaction, this
+    /// also raises the limit on work in proportion to the size of the key.
     #[inline]
     pub(crate) fn read_key<R>(
         &mut self,
@@ -743,8 +789,8 @@ impl<'a> Transaction<'a> {
     /// separately. It handles own writes, conflicts, revoked leases and long transactions.
     #[inline(never)]
     fn read_key_by_records(&mut self, key: &[u8], visit: &mut OpenKeyVisitor<'_>) {
-        // Reading the string borrows the entire transaction, so take the clone out of the
-        // transaction meanwhile.
+        // Reading the string borrows the entire transaction, including the clone of the key's
+        // collection. So move that clone out of the transaction meanwhile.
         let is_open = self.is_open(key) && self.open_clone(key).is_some();
         let mut taken = self.staged.as_mut().filter(|_| is_open).and_then(|it| it.take(key));
         let found = match &mut taken {
@@ -760,8 +806,8 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Calls `inspect` with the entry that `record` shows to this transaction, if any. That is the
-    /// transaction's own last write, or else the stored value.
+    /// Calls `inspect` with the version of `record` that this transaction sees, if there is any.
+    /// That version is the transaction's own last write, or else the stored value.
     #[inline]
     pub(crate) fn record<R>(
         &mut self,
@@ -819,9 +865,11 @@ impl<'a> Transaction<'a> {
         self.staged.as_ref().is_some_and(|staged| staged.is_open(key))
     }
 
-    /// Opens the collection under `key` for edits, and returns it with the edits so far. A direct
-    /// transaction gets the table's own collection, and a staged one gets its clone. `None` if no
-    /// record of a collection is left. Also returns the meter.
+    /// Returns the collection under `key`, with the transaction's edits so far, for a caller that
+    /// is about to edit it. Also returns the meter.
+    ///
+    /// A direct transaction gets the table's own collection, and a staged one gets a private clone.
+    /// The collection is `None` if the key has neither elements nor a TTL record.
     #[inline]
     pub(crate) fn open_collection(
         &mut self,
@@ -846,7 +894,8 @@ impl<'a> Transaction<'a> {
         (cloned.and_then(|cloned| cloned.collection(now)), meter.flatten())
     }
 
-    /// Returns the clone of `key` and the meter, if the transaction is staged.
+    /// Returns the transaction's private copy of the collection under `key`, and the meter. Makes
+    /// the copy at the first call. `None` unless the transaction is staged.
     #[inline]
     fn open_clone(&mut self, key: &[u8]) -> Option<(&mut ClonedKey, Option<&Meter>)> {
         let Transaction { records, start, reads, version, staged, last_collection, meter, .. } =
@@ -859,7 +908,8 @@ impl<'a> Transaction<'a> {
     }
 
     /// Calls `inspect` with the collection under `key`, with the transaction's own edits. Unlike
-    /// [`Transaction::collection`], this takes no snapshot of an open key.
+    /// [`Transaction::collection`], this only borrows a collection that the transaction is editing.
+    /// A snapshot would force the next edit to copy pages.
     #[inline]
     pub(crate) fn read_collection<R>(
         &mut self,
@@ -873,7 +923,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Returns a snapshot of the collection under `key`, with the transaction's own edits. `None`
-    /// if no record of one is left.
+    /// if the key has neither elements nor a TTL record.
     #[inline]
     pub(crate) fn collection(&mut self, key: &[u8]) -> Option<Arc<dyn Collection>> {
         if self.direct.is_some() || self.is_open(key) {
@@ -882,7 +932,8 @@ impl<'a> Transaction<'a> {
         self.stored_snapshot(key)
     }
 
-    /// Returns the collection that the table has under `key`, and notes the read.
+    /// Returns the collection that the table has under `key`, without the transaction's own edits.
+    /// An optimistic transaction notes the read, so that the commit validates it.
     #[inline]
     fn stored_snapshot(&mut self, key: &[u8]) -> Option<Arc<dyn Collection>> {
         let Transaction { records, start, reads, version, last_collection, .. } = self;
@@ -891,8 +942,8 @@ impl<'a> Transaction<'a> {
 
     // ---- Writing records ----
 
-    /// Writes or deletes any record except those of leases. In a table with collections, the key
-    /// `record` may be an encoded [`Subkey`].
+    /// Writes or deletes a record. In a table with collections, the key `record` may be an encoded
+    /// [`Subkey`]. Fails for the internal records that store the state of a client lease.
     pub(crate) fn write(
         &mut self,
         record: &[u8],
@@ -1035,9 +1086,10 @@ impl<'a> Transaction<'a> {
         self.write_subkey(subkey, ChangeKind::Delete, &[], expired)
     }
 
-    /// Counts gaps in a stream that a consumer group has skipped, but that its marks cannot store.
-    /// Entries that arrive late in those gaps may never be delivered, so the commit may raise an
-    /// alarm.
+    /// Notes that a consumer group has had to forget `gaps` gaps in a stream. A *gap* is a range of
+    /// ids that the group has read past while the range had no entries. A group remembers only a
+    /// limited number of gaps. An entry that arrives late in a forgotten gap may never be
+    /// delivered, so the commit may raise an alarm.
     pub(crate) fn note_lost_gaps(&mut self, gaps: u64) {
         if gaps > 0 && self.stage() {
             self.staged.iter_mut().for_each(|staged| staged.lost_gaps += gaps);
@@ -1052,8 +1104,8 @@ impl<'a> Transaction<'a> {
         self.start.may_call_function
     }
 
-    /// Checks that no read since the last call has met an unresolved conflict. Call this before the
-    /// commit.
+    /// Checks that no read since the last call has found siblings among which the table's conflict
+    /// function could not choose. Call this before the commit.
     ///
     /// If a key has siblings and the conflict function gives no decision, a read returns the newest
     /// sibling (rule "Siblings"). A write that built on that value would replace the other siblings
@@ -1082,7 +1134,8 @@ impl<'a> Transaction<'a> {
         has_value
     }
 
-    /// See [`Records::conflict`](crate::Records::conflict).
+    /// Returns the siblings of `record`, if only the table's conflict function can choose among
+    /// them. See [`Records::conflict`](crate::Records::conflict).
     #[inline]
     pub(crate) fn conflict(&self, record: &[u8]) -> Option<Vec<Entry>> {
         self.start.rules.has_function.then(|| self.records.conflict(record, self.start.now))?
@@ -1120,8 +1173,10 @@ impl<'a> Transaction<'a> {
             && matches!(self.records.decide(key, &siblings), Ok(None))
     }
 
-    /// Notes the read of a key in conflict, and returns the conflict function's decision. Without a
-    /// decision, returns the newest sibling, and marks the transaction as unresolved.
+    /// Reads a record that has `siblings`: notes the read for validation, and returns the value
+    /// that the table's conflict function chooses. If the function may not be called or does not
+    /// decide, returns the newest sibling, and sets `is_unresolved` so that no write builds on that
+    /// value.
     #[cold]
     fn read_conflict(&mut self, record: &[u8], siblings: Vec<Entry>) -> Option<Entry> {
         if let Some(reads) = &mut self.reads {
@@ -1146,10 +1201,10 @@ impl<'a> Transaction<'a> {
 
     /// Returns the leases that the transaction has revoked, the latest last.
     ///
-    /// A revocation only deletes the lease's grant and term, and the store hides the lease's
-    /// records at the commit. But the commands of a `MULTI` or a script share one transaction.
-    /// After `TOMBOLO LEASE REVOKE id`, a `GET` of that lease's key would still find it in the
-    /// store.
+    /// A revocation deletes only the two internal records that store the lease's state. The store
+    /// hides the values that the lease owns, but not before the commit. The commands of a `MULTI`
+    /// or a script share one transaction, so after `TOMBOLO LEASE REVOKE id`, a `GET` of that
+    /// lease's key would still find the key in the store.
     ///
     /// So each read leaves out the values of these leases: a read of one record by
     /// [`Transaction::read_after_revocation`], a scan by
@@ -1190,8 +1245,10 @@ impl<'a> Transaction<'a> {
         Some(siblings)
     }
 
-    /// Returns the entry that `record` shows, if a revocation of this transaction hides one of its
-    /// values. `Some(None)` means that no value is left.
+    /// Reads a record of which a value belongs to a lease that this transaction has revoked.
+    /// Returns the value that is visible without the revoked leases, or `Some(None)` if no value is
+    /// left. Returns `None` if no revocation affects the record, so that the caller must read it as
+    /// usual.
     #[cold]
     fn read_after_revocation(&mut self, record: &[u8]) -> Option<Option<Entry>> {
         if let Some(change) = self.changes()?.last(record) {
@@ -1211,14 +1268,16 @@ impl<'a> Transaction<'a> {
 
     // ---- Protected records ----
 
-    /// Makes this transaction a clean-up after a node that was down, which must not harm what that
-    /// node has written since its return.
+    /// Makes this transaction a *clean-up*: one that removes the records of a node that went down.
+    /// The node may have returned meanwhile, and the clean-up must not harm what it has written
+    /// since. Such records are *protected*.
     ///
     /// `is_protected` gets the key of a record. Deletes silently skip protected records. Writing
     /// another value or expiry to one fails with [`TransactionError::Protected`].
     ///
-    /// Further writes of that node may still be in transit. So the transaction's other changes are
-    /// written so that they lose against any concurrent write that has replaced the same value.
+    /// Further writes of the returned node may still be in transit. So the clean-up's changes to
+    /// unprotected records get a low priority: if the clean-up and another write replace the same
+    /// value concurrently, the other write wins.
     pub fn protect(&mut self, is_protected: impl Fn(&[u8]) -> bool + Send + Sync + 'static) {
         // Delete element by element, because a range tombstone would also delete protected
         // elements.
@@ -1241,8 +1300,9 @@ impl<'a> Transaction<'a> {
             .any(|is_protected| is_protected(record))
     }
 
-    /// Checks a write against the [protected](Transaction::protect) records. Returns false for a
-    /// removal that must be skipped.
+    /// Checks a write of a clean-up against the records that it must not harm: see
+    /// [`Transaction::protect`]. Returns true if the write may be made, and false for a removal
+    /// that must be skipped silently. Fails if the write would change a protected value.
     #[cold]
     pub(crate) fn may_write(
         &mut self,
@@ -1272,8 +1332,9 @@ impl<'a> Transaction<'a> {
         if extends { Ok(true) } else { Err(TransactionError::Protected) }
     }
 
-    /// Fails if a write to the entire collection under `key` would affect a protected record. Such
-    /// writes are a new expiry, and a string that replaces the collection.
+    /// In a clean-up ([`Transaction::protect`]), fails if the collection under `key` has a
+    /// protected record. Call this before a write that affects the entire collection: a new expiry,
+    /// or a string that replaces the collection.
     #[inline]
     pub(crate) fn check_unprotected(&mut self, key: &[u8]) -> Result<(), TransactionError> {
         if !self.is_protecting() {
@@ -1294,9 +1355,10 @@ impl<'a> Transaction<'a> {
 
     // ---- Announcements ----
 
-    /// Makes the transaction collect [`Announcement`]s. Watchers then take their events from those,
-    /// instead of from the written records. Does nothing in a read-only transaction, in a proposal,
-    /// or in a table without collections.
+    /// Makes the transaction collect [`Announcement`]s: the keyspace events that its commands
+    /// report, such as `lpush`. Watchers then get these events, instead of deriving events from the
+    /// written records. Does nothing in a read-only transaction, in a proposal, or in a table
+    /// without collections.
     pub fn begin_announcing(&mut self) {
         let may = self.takes_collections() && !self.start.is_proposal && self.stage();
         if let Some(staged) = self.staged.as_mut().filter(|_| may) {
@@ -1392,9 +1454,12 @@ fn note_found(
     found
 }
 
-/// For a [clean-up](Transaction::protect), returns the changed records that the commit writes as
-/// TTL updates. Such a write keeps the rank of the old value, and so loses against a concurrent
-/// write that has not arrived yet. Returns `None` for any other transaction.
+/// For a [clean-up](Transaction::protect) after a node that was down, returns the changed records
+/// that the commit must write as TTL updates, and not as puts. Returns `None` for any other
+/// transaction.
+///
+/// A TTL update keeps the timestamp of the old value. So if the node has returned and overwritten
+/// the record concurrently, the node's write wins, even if it arrives later.
 #[inline]
 pub(crate) fn low_ranked_records<'w>(
     staged: &'w Staged,
@@ -1404,8 +1469,9 @@ pub(crate) fn low_ranked_records<'w>(
     staged.is_protected.as_ref()?;
     let yields = |record: &&[u8]| match Subject::of(record) {
         Subject { aspect: Aspect::String, .. } => true,
-        // A TTL update keeps the old value's timestamp. So it is possible only if the element is
-        // stored, and no new floor in the TTL record hides that timestamp.
+        // A TTL update keeps the old value's timestamp. So there must be a stored value. And the
+        // transaction must not have raised the TTL record's `floor`, which hides all elements with
+        // earlier timestamps.
         Subject { key, aspect: Aspect::Element(of, name) } if of != CollectionType::Stream => {
             let found = records.collection(key, now).filter(|found| found.of() == Some(of));
             let ttl_record = staged.changes.last(&Subkey::ttl(key).to_bytes());

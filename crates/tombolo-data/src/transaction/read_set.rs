@@ -12,8 +12,9 @@
 //! Invariant: nodes with the same writes compute the same fingerprints. So one node can validate
 //! the reads of another.
 //!
-//! Fingerprints cannot detect a key that was created and deleted again. `watch.rs` adds that for
-//! `WATCH`.
+//! Fingerprints cannot detect a key that was created and deleted again. So `WATCH` also looks for
+//! *arrivals*: writes that may have created a watched key, or added something to it. See
+//! `watch.rs`.
 
 use crate::encoding::CollectionType;
 use crate::encoding::stream::Section;
@@ -30,11 +31,13 @@ pub struct ReadSet {
     keys: BTreeMap<Box<[u8]>, KeyFingerprints>,
     /// True if two reads of one key gave different fingerprints. The read set is then never valid.
     is_torn: bool,
-    /// Only for `WATCH`: for each origin, the last write that the watcher's node has checked for
-    /// [arrivals](crate::Subject::arrival). The leader checks the later writes.
+    /// Only for `WATCH`: a version vector of the writes that the client's node has checked already.
+    /// None of them has added anything to a watched key (see [arrivals](crate::Subject::arrival)).
+    /// The leader checks the later writes.
     checked: Option<BTreeMap<u64, u64>>,
-    /// Only for a proposal that extends a stream's run: the leader that owns this run. No other
-    /// leader may commit the proposal.
+    /// The only leader that may commit the transaction, if there is such a condition. It is set by
+    /// a proposal that adds stream entries in that leader's name. Each writer of a stream has a
+    /// record (its *run*) that no other process may change.
     leader: Option<u64>,
 }
 
@@ -46,15 +49,17 @@ struct KeyFingerprints {
     record: Option<u64>,
     elements: Option<u64>,
     ttl_record: Option<u64>,
-    /// The elements as `WATCH` sees them: with a bag's objects, and without a stream's groups.
+    /// The fingerprint of the elements for `WATCH`. Unlike `elements`, it includes the values under
+    /// the key of a bag, and leaves out the consumer groups of a stream.
     watched: Option<u64>,
 }
 
 impl ReadSet {
     /// Adds a watched key, which must keep the value that it has at `now`.
     ///
-    /// The TTL record of a collection is left out, because garbage collection changes it. If a
-    /// client changes it, that is detected as an [arrival](crate::Subject::arrival).
+    /// The TTL record of a collection is left out, because garbage collection changes that record,
+    /// which must not break a `WATCH`. A change by a client is detected by the separate check for
+    /// [arrivals](crate::Subject::arrival).
     pub(crate) fn watch(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
         let record = Some(stored_record(records, key, now));
         let watched = Some(watched(records, key, now));
@@ -65,7 +70,9 @@ impl ReadSet {
         });
     }
 
-    /// Marks this read set as a `WATCH` whose keys had no arrival among the writes in `checked`.
+    /// Marks this read set as a `WATCH`. The caller has checked that none of the writes in
+    /// `checked` has added anything to a watched key, so the leader needs to check only later
+    /// writes.
     pub(crate) fn checked_up_to(self, checked: &VersionVector) -> ReadSet {
         ReadSet {
             checked: Some(checked.iter().map(|(origin, seq)| (origin.0, seq)).collect()),
@@ -80,8 +87,8 @@ impl ReadSet {
         self
     }
 
-    /// Returns the last write of `origin` that was checked for arrivals. `None` unless this is a
-    /// `WATCH`.
+    /// Returns the sequence number up to which the client's node has checked that the writes of
+    /// `origin` added nothing to the watched keys. `None` unless this is a `WATCH`.
     pub(crate) fn checked(&self, origin: Incarnation) -> Option<u64> {
         Some(self.checked.as_ref()?.get(&origin.0).copied().unwrap_or(0))
     }
@@ -120,7 +127,8 @@ impl ReadSet {
         self.note(key, KeyFingerprints { record, ..KeyFingerprints::default() });
     }
 
-    /// Notes what the record `key` shows at `now`, without a call of the table's conflict function.
+    /// Reads the stored record `key` at `now`, and notes its fingerprint. Never calls the table's
+    /// conflict function.
     pub(crate) fn note_stored(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
         self.note(
             key,
@@ -181,9 +189,9 @@ impl ReadSet {
 
     /// Returns true if an element of a key that was read expires between the two times.
     ///
-    /// Fingerprints cannot detect that. They include an expired hash field until it is removed. And
-    /// an expired collection has the same fingerprint as one whose elements had not reached the
-    /// reader.
+    /// Fingerprints cannot detect such an expiry, for two reasons. A fingerprint includes an
+    /// expired hash field until the field is removed. And a collection that has expired has the
+    /// same fingerprint as a collection whose elements had not yet reached the reading node.
     pub(crate) fn has_expiring_element(
         &self,
         records: &dyn Records,
@@ -220,7 +228,8 @@ fn watched(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
         ^ objects_fingerprint(records, key, now)
 }
 
-/// Returns a hash of the objects of a key. It is 0 without any, and in a table that is no bag.
+/// Returns a hash of the values that a bag table has under `key`. It is 0 if there are none, or if
+/// the table is no bag.
 fn objects_fingerprint(records: &dyn Records, key: &[u8], now: Millis) -> u64 {
     let mut hash = 0_u64;
     if records.objects().is_some() {
@@ -266,8 +275,12 @@ fn elements_fingerprint(found: Option<&dyn Collection>) -> u64 {
     found.map_or(0, Collection::fingerprint)
 }
 
-/// Like [`elements_fingerprint`], but without the groups of a stream, which Redis does not count
-/// for WATCH. Each new entry changes a run, and each removal the number of entries.
+/// Like [`elements_fingerprint`], but without the consumer groups of a stream, which Redis does not
+/// count for `WATCH`.
+///
+/// For a stream, it hashes only the number of entries and the *runs*, the records in which each
+/// writer notes its last id. That is enough: each new entry changes a run, and each removal changes
+/// the number of entries.
 fn watched_fingerprint(found: Option<&dyn Collection>) -> u64 {
     let Some(stream) = found.filter(|it| it.of() == Some(CollectionType::Stream)) else {
         return elements_fingerprint(found);

@@ -11,8 +11,12 @@
 //! change. `LLEN` applies that change to the clone, and counts. Without a later read, a change is
 //! never applied to the clone. A string needs no clone, because its last change is its state.
 //!
-//! Invariant: a clone is the stored collection, with all changes before its
-//! [`next_serial`](ClonedKey::next_serial). A rollback drops each clone that it would invalidate.
+//! An *attempt* is a part of the transaction that can be undone by itself. Its *savepoint* is the
+//! state at which it began.
+//!
+//! Invariant: a clone equals the stored collection plus all changes whose serial numbers are below
+//! its [`next_serial`](ClonedKey::next_serial). A rollback drops each clone that contains an undone
+//! change.
 
 use super::change_list::{ChangeList, KeyMap, ListSavepoint};
 use crate::encoding::Bytes;
@@ -39,16 +43,19 @@ pub(crate) struct Staged {
     savepoint: [usize; 2],
     /// The changed keys in the order of a scan, once a scan or a count has needed them.
     pub(crate) written_keys: Option<Box<WrittenKeys>>,
-    /// The leases whose grants the transaction deletes, in the order of their revocations.
+    /// The client leases that the transaction has revoked, in the order of their revocations.
     pub(crate) revoked: Vec<LeaseId>,
-    /// See [`Transaction::protect`](crate::Transaction::protect).
+    /// In a clean-up after a node that was down, tells which records must not be changed. See
+    /// [`Transaction::protect`](crate::Transaction::protect).
     pub(crate) is_protected: Option<Box<ProtectedRecords>>,
     /// Number of deletes that `is_protected` has stopped.
     pub(crate) skipped_deletes: usize,
-    /// The number of gaps in streams that a consumer group has skipped, and that its marks cannot
-    /// store. The group will not go back for entries that arrive in those gaps.
+    /// How many gaps consumer groups have had to forget in this transaction. A *gap* is a range of
+    /// stream ids that a group has read past while the range had no entries. The group will not go
+    /// back for an entry that arrives late in a forgotten gap.
     pub(crate) lost_gaps: u64,
-    /// The encoded [announcements](crate::Announcement). `None` if none are kept.
+    /// The keyspace events that the transaction has reported, as encoded
+    /// [announcements](crate::Announcement). `None` if the transaction does not collect them.
     pub(crate) announced: Option<Vec<u8>>,
     /// Memory for the key of a collection's record.
     pub(crate) record_buffer: Vec<u8>,
@@ -134,7 +141,8 @@ impl Staged {
         self.clones.insert(key, cloned);
     }
 
-    /// Takes out the announcements of the present attempt.
+    /// Removes and returns the encoded keyspace events that were added since the innermost
+    /// savepoint.
     pub(crate) fn take_announced(&mut self) -> Vec<u8> {
         let [_, since] = self.savepoint;
         self.announced.as_mut().map(|all| all.drain(since..).collect()).unwrap_or_default()
@@ -169,8 +177,9 @@ impl Staged {
         true
     }
 
-    /// Prepares the replay. Drops the clones, or the replay would have to copy the pages that they
-    /// share with the table.
+    /// Prepares the change list for the commit, which replays it on the table. Drops the clones
+    /// first. They share pages with the table, so the replay would otherwise have to copy each page
+    /// that it changes.
     #[inline]
     pub(crate) fn finish(&mut self) {
         self.clones.clear();

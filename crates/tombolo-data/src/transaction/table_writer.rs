@@ -6,11 +6,14 @@
 //! can tell. [`TableWriter`] applies these rules, and both kinds of transactions use it: a direct
 //! one for each edit, and a staged one in the replay of its change list.
 //!
-//! - A TTL record gets its creation time ([`TableWriter::with_creation_time`]).
-//! - A range tombstone ends at the version vector ([`TableWriter::write_tombstone`]).
+//! - A TTL record gets the creation time of its collection ([`TableWriter::with_creation_time`]).
+//! - A range tombstone is narrowed to the writes that this node's version vector covers
+//!   ([`TableWriter::write_tombstone`]).
 //! - At the end, a key that has gained an element may have its TTL record written again
 //!   ([`TableWriter::repeat_ttl`]), and the garbage collector learns of keys that have lost an
 //!   element.
+//!
+//! A *replay* is the commit of a staged transaction, which makes the listed changes one by one.
 
 use crate::encoding::{
     Bytes, CounterShard, OriginTally, RecordRole, Subkey, TombstoneRange, TtlRecord,
@@ -34,7 +37,7 @@ type DirectResult = Result<(), NeedsStaging>;
 /// collection.
 type NoteGarbage<'f> = dyn FnMut(&[u8], Option<&dyn Collection>) + 'f;
 
-/// A function that gets the op of each write of a replay.
+/// A callback that gets the op of each write while a staged transaction is committed.
 pub(crate) type SendOp<'f> = dyn FnMut(&OpRef<'_>) + 'f;
 
 /// The memory that a [`TableWriter`] reuses from one transaction to the next.
@@ -53,26 +56,31 @@ enum ClosingWork {
     NoteGarbage,
 }
 
-/// Writes the changes of one transaction to a table whose batch or direct transaction is open.
+/// Writes the changes of one transaction to a table. The caller begins and commits the table's
+/// batch or direct transaction.
 pub(crate) struct TableWriter<'t, S> {
     pub(crate) table: &'t mut Table<S>,
-    /// The receiver of each op in a replay. `None` in a direct transaction, whose ops are not final
-    /// before its commit.
+    /// Gets the op of each write while a staged transaction is committed. `None` in a direct
+    /// transaction, whose writes may still be rolled back, so that its ops are sent only at the
+    /// commit.
     send: Option<&'t mut SendOp<'t>>,
     buffers: &'t mut WriteBuffers,
     /// The time at which the transaction has read the table.
     now: Millis,
-    /// The time of the writes. In a replay it may be after `now`.
+    /// The time of the writes. A staged transaction is committed after it has run, so this time may
+    /// be after `now`.
     write_time: Millis,
     /// The sequence number of this node's last write before the transaction.
     last_before: u64,
-    /// True if [`TableWriter::repeat_ttl`] may have work.
+    /// True if a node is cut off, or if ops may overtake older writes. Only then may
+    /// [`TableWriter::repeat_ttl`] have to write a TTL record again.
     may_repeat_ttl: bool,
 }
 
 impl<'t, S: OpenKeys> TableWriter<'t, S> {
     /// Returns the writer of a transaction that has read the table at `now`, and writes at
-    /// `write_time`. A replay passes `send`, and a direct transaction does not.
+    /// `write_time`. The commit of a staged transaction passes `send`, which gets each op. A direct
+    /// transaction passes `None`.
     #[inline(always)]
     pub(crate) fn new(
         table: &'t mut Table<S>,
@@ -119,7 +127,8 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         }
     }
 
-    /// Does [`Table::write_pages`], in a replay.
+    /// Inserts many elements at once, as pages that a staged transaction has built before it took
+    /// the lock. See [`Table::write_pages`].
     #[inline(never)]
     pub(crate) fn write_pages<'r>(
         &mut self,
@@ -148,16 +157,19 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         }
     }
 
-    /// Returns the change that gives `key` the TTL record `value`. The record carries the creation
-    /// time of the collection as its original write (rule "Expired collections").
+    /// Returns the change that gives `key` the TTL record `value`.
+    ///
+    /// A TTL record must carry the creation time of its collection, which tells the collection from
+    /// an earlier one under the same key (rule "Expired collections"). So the change is a TTL
+    /// update, and the timestamp of its original write is that creation time.
     #[inline(never)]
     fn with_creation_time<'c>(&mut self, key: &[u8], value: &'c [u8]) -> Change<'c> {
         let now = self.now;
         let oldest = self.collection(key).and_then(Collection::oldest);
         let created = Timestamp(oldest.map_or(now, |oldest| oldest.min(now)).0 << 16);
         Subkey::ttl(key).encode(&mut self.buffers.record);
-        // Inherit the creation time only from the TTL record in effect. A sibling that has lost may
-        // belong to an earlier collection under this key.
+        // If the TTL record has siblings, inherit the creation time only from the sibling that
+        // wins. A losing sibling may belong to an earlier collection under this key.
         let effective = TtlRecord::effective(self.table.store(), &self.buffers.record);
         let timestamp =
             effective.map_or(created, |(.., inherited)| created.min(inherited.timestamp));
@@ -194,9 +206,10 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
                 },
             );
             if is_beyond {
-                // This record is beyond the version vector, so it is removed individually. A frozen
-                // counter shard gets a reset: another node may be compacting other shards into it,
-                // and a plain delete might not cancel that.
+                // The version vector does not cover this record, so the record is removed by a
+                // write of its own. A frozen counter shard (one whose writer has ended) gets a
+                // reset instead of a delete. Another node may be adding the totals of other shards
+                // to this shard, and a plain delete might not cancel that write.
                 let frozen = element.entry().value.filter(|value| subkey.is_frozen(value));
                 beyond.push((
                     record,
@@ -237,8 +250,9 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         });
         let Some((_, dot, ttl)) = newest else { return Ok(()) };
         let is_written = dot.origin == self.table.me() && dot.seq > self.last_before;
-        // Of concurrent TTL records, the greatest is in effect, which need not be the newest. If
-        // another node has rewritten an outdated record, write the effective record again.
+        // Of concurrent TTL records, the greatest is in effect, which need not be the one that was
+        // written last. The two differ if another node has repeated an outdated TTL record. Write
+        // the effective record again in that case too.
         let is_due = ttl != Some(effective)
             || self.table.absent_may_have(dot)
             || self.table.may_overtake(dot);

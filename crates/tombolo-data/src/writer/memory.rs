@@ -12,6 +12,11 @@
 //!
 //! Independently of writes, the node calls [`Writer::collect_garbage`] about once a second. This
 //! file only runs and commits the steps. The modules `gc` and `eviction` decide what to free.
+//!
+//! *Garbage* is records that readers no longer see, such as the elements of an expired collection.
+//! The *collector* frees garbage in *rounds*, about one each second. Some garbage normally waits
+//! for *absent* nodes, which are down, cut off or lagging, because a later merge with them may need
+//! it. A *victim* is a key that was chosen for eviction.
 
 use super::{Keyspace, Writer};
 use crate::encoding::Subkey;
@@ -75,9 +80,10 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         if policy != Evict::NoEviction && has_victims { self.records.bytes() } else { 0 }
     }
 
-    /// Frees about `bytes` bytes for an incoming sync (rule "Memory for a sync"). This works on any
-    /// node, even in an ordered table: every node merges at its own pace, and there may be no
-    /// leader meanwhile.
+    /// Frees about `bytes` bytes, to make room for the data of an incoming sync
+    /// (rule "Memory for a sync"). Unlike other evictions, this one is allowed on a follower of an
+    /// `ordered` table. Each node merges at its own pace, and the table may have no leader
+    /// meanwhile.
     pub fn evict_for_sync(&mut self, bytes: usize) {
         let is_ordered = std::mem::take(&mut self.keyspace.rules.is_ordered);
         self.evict(bytes);
@@ -108,8 +114,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         self.keyspace.evicted += keys as u64;
     }
 
-    /// Commits a transaction that evicts. It only deletes and resets, which needs no memory, so the
-    /// commit does not evict in turn.
+    /// Commits a transaction that evicts. Such a transaction only deletes records and resets
+    /// counter shards. These writes pass the memory check, so the commit cannot start another
+    /// eviction.
     fn commit_eviction(&mut self, read_write_set: ReadWriteSet) {
         let first = self.table.last_written() + 1;
         let noted = self.keyspace.collector.noted_bytes();
@@ -152,9 +159,10 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         for _ in 0..MAX_EVICTION_STEPS {
             let missing = wanted.saturating_sub(freed + displaced).max(self.memory().excess(bytes));
             let stored = self.records.bytes();
-            // Looking for garbage costs time in proportion to the bytes sought, while a step evicts
-            // only a few dozen keys. So seek the full amount only for a write that may be refused,
-            // and only until the first eviction.
+            // Looking for garbage takes time in proportion to the bytes sought, and would be
+            // repeated before each step, although a step evicts only a few dozen keys. So look for
+            // the full amount only if a write is waiting for the memory, and no key was evicted
+            // yet.
             let seeks_full_amount = bytes > 0 && evicted == 0;
             let sought =
                 if seeks_full_amount { missing } else { missing.min(GARBAGE_BYTES_PER_STEP) };
@@ -163,7 +171,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
                 has_freed = true;
                 continue;
             }
-            // Do not refuse a write before the search has swept all keys once.
+            // Do not refuse a write before the search for keys to evict has passed over all keys
+            // once.
             let has_freed_any = has_freed || evicted > 0 || displaced > 0;
             let must_go_on = bytes > 0
                 && searched < SAMPLE_SLOTS
@@ -195,7 +204,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         evicted > 0 || displaced > 0 || has_freed
     }
 
-    /// Returns the bytes of the records, without the garbage that the next rounds will free anyway.
+    /// Returns the bytes of the records, without the garbage that the garbage collector has queued
+    /// and will soon free anyway.
     fn used_bytes(&self) -> usize {
         self.records.bytes().saturating_sub(self.keyspace.collector.noted_bytes())
     }
@@ -213,8 +223,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Call this at least once a second while the table has collections or leases, and again at
     /// once while [`GcProgress::has_more`] is true.
     pub fn collect_garbage(&mut self) -> GcProgress {
-        // This process has been paused, and may lack TTL updates. So a key that seems to have
-        // expired may still be alive.
+        // This process was suspended for a while, and may have missed TTL updates. So a key that
+        // seems to have expired may still be alive on the other nodes.
         if self.table.defers_expiries() {
             return GcProgress::default();
         }
@@ -257,13 +267,15 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         self.table.publish_expiries(self.now, Announcement::RECORD) | has_more
     }
 
-    /// Does one step of compacting counter shards, if a pass is due.
+    /// Does one step of combining the counter shards of ended processes, if any such work is due.
+    /// See `gc/compaction.rs`.
     fn compact_shards(&mut self) -> GcProgress {
         if !self.keyspace.compactor.plan(self.table.roster(), self.table.claims()) {
             return GcProgress::default();
         }
-        // Only one site's leader compacts. Two leaders would freeze the same shards concurrently,
-        // and then freeze each other's siblings for ever.
+        // In a table with a leader in each site, only one of these leaders compacts. Two leaders
+        // would mark the same shards as frozen concurrently, which gives each shard two siblings. A
+        // shard with siblings is frozen again, so the two leaders would never finish.
         let leads = self.leads() && self.table.is_first_site();
         let mut transaction = self.begin_maintenance();
         let cluster = ClusterView::of(self.table, &self.keyspace.collector.progress);
@@ -276,16 +288,18 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         GcProgress { has_more: has_more == Ok(true), needs_leader, ..GcProgress::default() }
     }
 
-    /// Frees about `bytes` bytes of the garbage of collections, without waiting for absent nodes.
-    /// Skips protected keys. Returns false if it has found nothing to free.
+    /// Frees about `bytes` bytes of the garbage of collections. This is for memory pressure, so it
+    /// also frees garbage that would normally be kept for a node that is down. Skips the keys for
+    /// which `is_protected` returns true. Returns false if it has found nothing to free.
     fn free_collection_garbage(
         &mut self,
         bytes: usize,
         is_protected: &dyn Fn(&[u8]) -> bool,
     ) -> bool {
         let usual = self.table.limits();
-        // Other writers may have added elements just before the deadline, and those may still be in
-        // transit. If this node is the only writer, it need not wait for `max_drift`.
+        // An expired collection is normally freed only `max_drift` after its deadline, because
+        // elements that other nodes added just before the deadline may still be in transit. If this
+        // node is the only writer, it need not wait.
         let is_only_writer = self.keyspace.rules.is_ordered && !self.table.has_remote_peers();
         let max_drift = if is_only_writer { 0 } else { usual.max_drift };
         // Free only as much as this write needs. The node measures its memory only now and then, so
@@ -300,8 +314,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             let is_last = !self.keyspace.collector.has_work();
             let has_garbage = self.keyspace.rules.has_collections
                 && self.keyspace.collector.find_garbage(self.records, due, &limits, is_protected);
-            // Garbage that was postponed to the next round counts as freed, because `used_bytes`
-            // leaves it out. Report progress then, so that the caller looks for more garbage.
+            // The step may have postponed a key's garbage to the collector's next round. Such
+            // garbage counts as freed, because `used_bytes` leaves it out. So report progress then
+            // too, and the caller will look for more garbage.
             let postponed_keys = self.keyspace.collector.postponed_keys();
             let has_freed = has_garbage && self.collect_step(Some(limits), is_protected)
                 || self.keyspace.collector.postponed_keys() > postponed_keys;
@@ -312,9 +327,11 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         false
     }
 
-    /// Frees the garbage of the round's next keys in one transaction. Under memory pressure,
-    /// `pressure_limits` replaces the table's limits, and nothing waits for absent nodes. Returns
-    /// true if anything was written.
+    /// Frees the garbage of the next keys that the collector has queued, in one transaction.
+    /// Returns true if anything was written.
+    ///
+    /// Under memory pressure, `pressure_limits` is `Some`, and replaces the table's limits. Garbage
+    /// is then freed even if a node that is down may need it.
     fn collect_step(
         &mut self,
         pressure_limits: Option<TableLimits>,
@@ -362,8 +379,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     }
 }
 
-/// A table's use of memory at one moment. Commits and the batches of a strict table both use it to
-/// decide whether a write fits.
+/// A table's use of memory at one moment. It decides whether a write fits, both for an ordinary
+/// commit and for a Raft entry of a strict table.
 #[derive(Clone, Copy)]
 pub(crate) struct TableMemory {
     /// The node's memory pressure.
@@ -390,9 +407,9 @@ impl TableMemory {
     /// Returns the bytes of those `changes` that need new memory. Returns 0 at once if all changes
     /// fit anyway.
     ///
-    /// Deletes and TTL updates need none. Nor does a value that replaces values which are together
-    /// at least as long, so a full node can resolve a conflict. `replaced` returns the total size
-    /// of the values that a write of a record replaces.
+    /// Deletes and TTL updates need no memory. Nor does a value that is at most as long as all the
+    /// values that it replaces together. So a full node can still replace siblings by one of them.
+    /// `replaced` returns the total size of the values that a write of a record replaces.
     pub(crate) fn needed_bytes<'c>(
         self,
         changes: impl Iterator<Item = (&'c [u8], Change<'c>)> + Clone,
@@ -418,7 +435,8 @@ impl TableMemory {
     }
 
     /// Returns true if writing `value` needs new memory. `replaced` is the size of the values that
-    /// it replaces. TTL records, tombstones, resets and frozen shards never count.
+    /// it replaces. Internal writes never count: TTL records, range tombstones, and counter shards
+    /// that are being reset or frozen for compaction.
     fn grows(self, record: &[u8], value: &[u8], replaced: Option<usize>) -> bool {
         let is_free = Subkey::parse(record).is_some_and(|subkey| {
             subkey.role.of().is_none() || subkey.is_reset(value) || subkey.is_frozen(value)
@@ -435,9 +453,10 @@ impl TableMemory {
     }
 }
 
-/// Returns true if `record` describes a run (the entries of one writer) in a stream that exists. A
-/// full node must allow that write, because `XDEL` and `XTRIM` make it too. The memory is bounded,
-/// because a stream has only one run for each writer.
+/// Returns true if `record` is a writer's bookkeeping record (its *run*) in a stream that exists,
+/// and the write does not come from `XSETID`. A full node must allow such a write, because `XDEL`
+/// and `XTRIM` make it too. The memory is bounded, because a stream has only one run for each
+/// writer.
 fn is_bookkeeping(record: &[u8], value: &[u8], all: &dyn Records, now: Millis) -> bool {
     let subject = Subject::of(record);
     subject.stream_record() == Some(StreamRecord::Run)

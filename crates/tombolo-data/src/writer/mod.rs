@@ -26,9 +26,9 @@
 //! to a [`TableWriter`], as a direct transaction would have done. If `a` has changed, the commit
 //! returns [`Refusal::Changed`], and the caller runs the script again.
 //!
-//! A transaction that ends with thousands of new elements brings them as ready-made pages
-//! ([`PutRun`]). The replay offers those to the core, and skips the elements' changes if the core
-//! has adopted the pages.
+//! A transaction that ends with thousands of new elements has already packed them into the store's
+//! pages, without the lock ([`PutRun`]). The commit offers these pages to the core. If the core
+//! inserts them, the elements' changes need not be replayed one by one.
 //!
 //! Invariant: nothing can fail after the first change was replayed, so a replay needs no rollback.
 
@@ -74,7 +74,8 @@ pub struct Writer<'w, 'r, S> {
     pub neighbours: &'w dyn NeighbourTables,
     /// The receiver of the ops.
     pub outbox: &'w mut dyn Outbox,
-    /// The present time, in the table's [clock](crate::time::ClockOffset).
+    /// The present time by the table's own clock. In a strict table, that clock has an
+    /// [offset](crate::time::ClockOffset) from the cluster time.
     pub now: Millis,
     /// The node's memory pressure.
     pub pressure: MemoryPressure,
@@ -106,14 +107,16 @@ pub struct Keyspace {
     evicted: u64,
     compactor: ShardCompactor,
     collector: GarbageCollector,
-    /// The keys for the next [`GcProgress::conflicts`](crate::GcProgress::conflicts).
+    /// The keys in which garbage collection has deleted elements because two nodes had written
+    /// different types. They are reported in the next
+    /// [`GcProgress::conflicts`](crate::GcProgress::conflicts).
     conflicts: Vec<Box<[u8]>>,
 }
 
 impl Keyspace {
-    /// Sets whether evictions and garbage collection carry [`Announcement`](crate::Announcement)s.
-    /// If they do, watchers get the event `evicted` for an eviction, and no event for freed
-    /// garbage.
+    /// Sets whether the writes of eviction and garbage collection come with their own keyspace
+    /// events ([`Announcement`](crate::Announcement)). If they do, watchers get the event `evicted`
+    /// for an eviction, and no event for freed garbage.
     pub fn announce_maintenance(&mut self, announces: bool) {
         self.announces_maintenance = announces;
     }
@@ -148,15 +151,18 @@ impl Keyspace {
         self.rules
     }
 
-    /// Applies the rules of an altered configuration, or with another clock offset.
+    /// Replaces the table's settings, after its configuration was altered or its clock offset has
+    /// changed.
     pub fn set_rules(&mut self, rules: TableRules) {
         self.rules = rules;
-        // The candidates were chosen by the old policy.
+        // Forget the keys that were chosen for eviction, because the old eviction policy has chosen
+        // them.
         self.evictor = Evictor::default();
     }
 
-    /// Returns the victims that writes since the last call have chosen in other tables. After
-    /// releasing this table's lock, pass them to [`Writer::evict_victims`] of their own tables.
+    /// Returns the keys of other tables that writes to this table have chosen for eviction since
+    /// the last call. They are not evicted yet, because those tables were not locked. Release this
+    /// table's lock, and pass each key to [`Writer::evict_victims`] of its own table.
     #[inline]
     pub fn take_displaced(&mut self) -> Vec<(TableId, Victim)> {
         std::mem::take(&mut self.evictor.displaced)
@@ -169,7 +175,8 @@ impl Keyspace {
     }
 }
 
-/// The receiver of a table's ops, which sends them to every attached peer in their order.
+/// Takes the ops of a table's commits, and sends them to the peers that replicate the table, in
+/// commit order.
 pub trait Outbox {
     /// Takes the next op.
     fn add(&mut self, op: &OpRef<'_>);
@@ -202,7 +209,8 @@ impl<'c, I: Iterator<Item = (&'c [u8], Change<'c>)> + Clone> Changes<'c> for I {
 
 /// The way in which an attempt at a direct transaction has ended.
 enum DirectAttempt<R> {
-    /// The transaction has stayed direct, and its keys are open until the commit.
+    /// The transaction has edited its keys in place, and is ready to commit. Readers of these keys
+    /// wait until then.
     Direct(R),
     /// The transaction has become a staged one, and waits for its commit.
     Staged(R, Box<ReadWriteSet>),
@@ -234,8 +242,9 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         if is_leaders && !self.leads() { Err(Refusal::NotLeader) } else { Ok(()) }
     }
 
-    /// Returns the id under which this node writes. All leaders of a strict table write as one, so
-    /// that a counter has one shard.
+    /// Returns the process id that this node puts into the names of counter shards and list
+    /// elements. All leaders of a strict table use the same id, so that a counter has only one
+    /// shard.
     #[inline]
     pub(crate) fn origin(&self) -> Incarnation {
         if self.keyspace.rules.is_strict { Incarnation::LOG } else { self.table.me() }
@@ -251,8 +260,9 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// without the lock.
     #[inline(always)]
     pub fn start(&mut self) -> TransactionContext {
-        // The transaction's time is that of the next HLC timestamp, which may be ahead of `now`.
-        // TTL records hide elements by their timestamps, so both must use the same clock.
+        // The transaction's time is that of the next HLC timestamp, which may be ahead of `now`. A
+        // collection expires by comparing its deadline with the timestamps of its elements, so
+        // deadlines and timestamps must come from the same clock.
         let timestamp = self.next_timestamp(self.now);
         let writer = self.origin();
         let Keyspace { rules, unique, ref mut transactions, .. } = *self.keyspace;
@@ -282,8 +292,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         }
     }
 
-    /// Returns the HLC timestamp that the next write at `now` gets, unless a wrong clock has run
-    /// ahead.
+    /// Returns the HLC timestamp that the next write at `now` gets. If a wrong clock has pushed the
+    /// HLC far into the future, returns a timestamp for `now` instead.
     #[inline]
     fn next_timestamp(&self, now: Millis) -> Timestamp {
         let last = self.table.last_timestamp();
@@ -491,8 +501,10 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let ReadWriteSet { start, mut staged, meter: _until_written, .. } = read_write_set;
         let pages = staged.changes.run.take_pages();
         let written = self.write_staged(&staged, pages, start.now, request);
-        // An entry can arrive late in a stream's gap only after an interrupted sync, which leaves
-        // records beyond the version vector. So raise the alarm only if there are such records.
+        // A consumer group has read past ranges of a stream without entries, and could not remember
+        // them all. An entry can arrive late in such a range only after an interrupted sync, which
+        // leaves records that the version vector does not cover. So raise the alarm only if there
+        // are such records.
         if staged.lost_gaps > 0 && !self.table.origins().live_beyond_seen().is_empty() {
             self.table.note_overrun(Budget::Gaps, staged.lost_gaps);
         }
@@ -508,8 +520,12 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         self.keyspace.unique = self.keyspace.unique.max(read_write_set.start.unique);
     }
 
-    /// Frees memory for the changes of a transaction that `began` at that time, and replays them.
-    /// The changes are amended first if the transaction is a clean-up, or has [`LateKeys`].
+    /// Writes the changes of a staged transaction to the table, after freeing memory for them.
+    /// `began` is the time at which the transaction ran.
+    ///
+    /// The changes are adjusted in two cases. A clean-up ([`Transaction::protect`]) gets writes
+    /// that lose against concurrent ones. And a collection that has expired since `began` must not
+    /// get new elements ([`LateKeys`]).
     fn write_staged(
         &mut self,
         staged: &Staged,
@@ -572,9 +588,9 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         Ok(self.replay(times, transaction::with_announcements(all, amended), paged, batch, request))
     }
 
-    /// Returns how many single deletes the replay may have to write in addition, because a range
-    /// tombstone names dots beyond this node's version vector. `began` is the time of the
-    /// transaction.
+    /// Returns how many extra deletes the commit may have to write. A range tombstone may delete
+    /// only the elements that this node's version vector covers, so any other element needs a
+    /// delete of its own. `began` is the time of the transaction.
     fn deletes_for_tombstones(&self, changes: &ChangeList, began: Millis) -> usize {
         let is_too_wide = |subkey: &Subkey<'_>| {
             subkey.role == RecordRole::RangeTombstone
@@ -585,7 +601,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         deleted.map(|found| found.entries().count()).sum()
     }
 
-    /// Checks that `changes` fit into memory, and evicts if necessary. No protected key is evicted.
+    /// Checks that `changes` fit into memory, and evicts if necessary. Keys for which
+    /// `is_protected` returns true, such as the written keys, are not evicted.
     #[inline]
     fn ensure_memory<'c>(
         &mut self,
@@ -737,13 +754,15 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
             Resolution::Value { value, .. } | Resolution::Amend { value, .. } => Some(value),
             Resolution::Delete | Resolution::Keep(_) => None,
         };
-        // A merged counter shard keeps the timestamp of its last increment. With a new timestamp,
-        // the shard could outlive the deadline of its collection.
+        // If the siblings of a counter shard were merged, the result keeps the timestamp of the
+        // last increment. A collection's TTL expires only the records that were written before its
+        // deadline, so with a new timestamp the shard might never expire.
         let subject = Subject::of(&resolvable.key);
         let counts = |value: &[u8]| self.keyspace.rules.has_collections && subject.counts(value);
         let last = resolvable.siblings.iter().rfind(|it| it.value.as_deref().is_some_and(counts));
-        // If the cluster has shrunk, a forgotten node may have deleted the increments, and its
-        // delete would miss the merged shard. So write nothing: readers merge the siblings by
+        // Suppose that the cluster has fewer nodes than when the shard was written. A node that the
+        // cluster has forgotten may have deleted the increments, and its delete would not remove a
+        // merged shard that it has never seen. So write nothing: readers merge the siblings by
         // themselves.
         let lacks_nodes =
             |shard: CounterShard| shard.cluster_size() > self.table.roster().accounted;
@@ -762,9 +781,12 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         Some(send_single_op(self.outbox, &resolvable.key, value, &written))
     }
 
-    /// Deletes values that survive only through a TTL update, although another node deleted them
-    /// concurrently (rule "Expiry and clocks"). Call this after applying ops or a part of a sync.
-    /// Returns true if there were any.
+    /// Deletes the values that a TTL update has wrongly kept alive. Call this after applying ops or
+    /// a part of a sync. Returns true if there were any.
+    ///
+    /// For example, node A runs `DEL k` while node B runs `EXPIRE k 60`. A's delete has not seen
+    /// B's TTL update, and so does not remove it. But the delete must win
+    /// (rule "Expiry and clocks"), so this function deletes the TTL update by a write of its own.
     pub fn delete_overtaken(&mut self) -> bool {
         let before = self.table.last_written();
         while let Some((key, written)) = self.table.delete_stale_ttl_updates(self.now) {
@@ -773,8 +795,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         self.table.last_written() > before
     }
 
-    /// Deletes the grant of a lease. A follower may do this too. Every node then frees the lease's
-    /// other records by itself.
+    /// Revokes a client lease by deleting its *grant*, the record that says that the lease exists.
+    /// A follower may do this too. Every node then frees the lease's other records by itself.
     fn delete_grant(&mut self, id: LeaseId) {
         let [grant, _] = id.records();
         if let Some(written) = self.table.write(self.now, &grant, Change::Delete) {
@@ -782,9 +804,9 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         }
     }
 
-    /// Rewrites keys with this node's values, to override the `exclusive` writes that only the
-    /// other side of a partition has. This is how the chosen side wins a blocked merge
-    /// (rule "Siblings").
+    /// Makes this node's side of a partition win, in a table that does not merge automatically
+    /// (rule "Siblings"). `exclusive` lists the writes that only the other side has. Each of their
+    /// keys is written again with this node's value, by a write that replaces those writes.
     pub fn override_writes(&mut self, exclusive: &[ExclusiveWrite]) {
         for ExclusiveWrite { key, writes } in exclusive {
             if let Some((written, shown)) = self.table.override_writes(self.now, key, writes) {
@@ -803,12 +825,13 @@ fn changes_of<'c>(
     strings.map(move |(key, value)| (key, value.map_or(Change::Delete, put)))
 }
 
-/// Passes the ops of one commit to the outbox. Also notes their arrivals for `WATCH`, and wakes the
-/// evictor if a key gets a TTL.
+/// Passes the ops of one commit to the outbox. It also notes which keys the ops may have created,
+/// so that the leader can check `WATCH`. And if a key gets a TTL, it lets a paused search for keys
+/// to evict begin again.
 struct OpSender<'o> {
     outbox: &'o mut dyn Outbox,
-    /// `None` in an `eventual` table. In the others, the leader checks `WATCH` against its own
-    /// writes.
+    /// The keys that this node's latest writes may have created, against which the leader checks
+    /// `WATCH`. `None` in an `eventual` table.
     recent: Option<&'o mut RecentArrivals>,
     /// `None` if the table never evicts.
     evictor: Option<&'o mut Evictor>,
@@ -893,8 +916,8 @@ fn send_single_op(
 /// millisecond in which it began, it is rolled back, and runs again as a staged one.
 struct LateKeys<'c> {
     keys: BTreeSet<&'c [u8]>,
-    /// The changed records of elements that are stored, and that no range tombstone of the
-    /// transaction deletes.
+    /// The records of those changed elements that the table already had. Collections that the
+    /// transaction deletes by a range tombstone are left out.
     stored: BTreeSet<&'c [u8]>,
 }
 
@@ -937,8 +960,9 @@ impl<'c> LateKeys<'c> {
         Some(LateKeys { keys, stored })
     }
 
-    /// Returns what the process `me` writes to `record` in place of `change`, if anything. `kind`
-    /// is the kind of the staged change.
+    /// Returns the change to write in place of `change`, so that an expired collection does not
+    /// come back. `None` means that nothing is written. `kind` is the kind of the staged change,
+    /// and `me` is this process.
     fn amend<'v>(
         &self,
         record: &[u8],
@@ -957,8 +981,9 @@ impl<'c> LateKeys<'c> {
             |subkey: &Subkey<'_>| self.keys.contains(subkey.key) && !subkey.is_reset(value);
         match Subkey::parse(record).filter(is_late).map(|subkey| subkey.role) {
             None | Some(RecordRole::Ttl | RecordRole::RangeTombstone) => Some(change),
-            // Skip the write. A counter shard then simply keeps its earlier increments. A stream's
-            // marks must match its entries, so only a stream's deletes are written.
+            // Skip the write. A counter shard then simply keeps its earlier increments. In a
+            // stream, the read positions of the consumer groups must match the entries, so all puts
+            // are skipped, and only deletes are written.
             Some(RecordRole::Increments(_) | RecordRole::Element(CollectionType::Stream)) => None,
             // Write a TTL update instead of the put. It keeps the old value's timestamp, so the
             // element expires with its collection.

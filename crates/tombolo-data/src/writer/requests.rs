@@ -76,8 +76,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         early.or_else(|| self.has_missed(call).then_some(changed))
     }
 
-    /// Returns true if a key that `call` watches may have had an arrival that the requester has not
-    /// seen.
+    /// Returns true if the `WATCH` of `call` must fail, because a write that the requester had not
+    /// seen may have added something to a watched key. Comparing values would miss a key that was
+    /// created and deleted again.
     pub fn has_missed(&self, call: &Call<'_>) -> bool {
         let condition = &call.condition;
         let me = self.origin();
@@ -152,9 +153,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         }
     }
 
-    /// Executes a shared call again that did not fit into memory. This time only the parts that
-    /// need memory are refused, so that one caller's delete does not fail because of another
-    /// caller's insert.
+    /// Executes a *shared* call again after it did not fit into memory. A shared call combines the
+    /// operations of several callers, one in each *part*. This time only the parts that need memory
+    /// are refused, so that one caller's delete does not fail because of another caller's insert.
     fn serve_when_full(&mut self, request: &Request, call: &Call<'_>) -> Transacted<Arc<[u8]>> {
         let mut transaction = self.begin();
         let memory = self.memory();

@@ -25,10 +25,11 @@ use crate::transaction::{self, Transaction};
 use serde::{Deserialize, Serialize};
 use tombolo_core::{Change, Incarnation, Millis, Refused, RequestId};
 
-/// The beginning of an entry. It is followed by the steps.
+/// The beginning of a Raft entry. It is followed by one [`EntryStep`] for each request that wrote.
 #[derive(Serialize, Deserialize)]
 struct LogEntryHeader {
-    /// The sequence number of the last write in the state on which the batch was computed.
+    /// The sequence number of the table's last write when the leader computed the entry. A node
+    /// applies the entry only if its table is at the same write.
     after: u64,
     time: u64,
 }
@@ -40,8 +41,9 @@ struct EntryStep<'a> {
     request: Option<(u64, u64)>,
     #[serde(with = "crate::encoding::bytes")]
     reply: &'a [u8],
-    /// The last unique number that the leader has used. Every node adopts it, so that the next
-    /// leader does not use a number again.
+    /// The last number that the leader has used to make names unique, such as the names of list
+    /// elements. Every node raises its own counter to this number, so that the next leader does not
+    /// use a number again.
     unique: u64,
     #[serde(borrow)]
     writes: Vec<EncodedChange<'a>>,
@@ -61,7 +63,8 @@ impl<'a> EntryStep<'a> {
     }
 }
 
-/// Returns the record and the change for the core. The log owns all records of a strict table.
+/// Returns the record's key, and the change in the form that the core takes. Owners are ignored:
+/// all records of a strict table belong to the pseudo-process `Incarnation::LOG`.
 fn decode<'a>(encoded: &EncodedChange<'a>) -> (&'a [u8], Change<'a>) {
     let EncodedChange { record, value, effect, .. } = *encoded;
     let expires = encoded.expires();
@@ -93,7 +96,7 @@ pub struct LogPosition {
 #[error("an entry of the Raft log does not match the state of its table")]
 pub struct LogMismatch;
 
-/// An entry of the log for one table.
+/// An entry of the Raft log: the effects of one batch of requests on one strict table.
 #[derive(Clone, Copy, Debug)]
 pub struct LogEntry<'a> {
     /// The time of the entry. The caller must advance the readers' clock to this time before it
@@ -194,7 +197,8 @@ fn compact(transaction: &mut Transaction<'_>) {
     transaction.staged.iter_mut().for_each(|staged| staged.changes.compact());
 }
 
-/// Returns the changes of the present attempt.
+/// Builds the part of a Raft entry for the request `id`: the changes that `transaction` has made
+/// since its savepoint, and `reply`.
 fn step<'t>(
     transaction: &'t Transaction<'_>,
     id: Option<RequestId>,
