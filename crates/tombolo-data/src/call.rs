@@ -76,9 +76,10 @@ pub struct Call<'a> {
 struct Proposal<'a> {
     /// The time of the transaction, in milliseconds.
     began: u64,
-    /// True if the transaction is a clean-up, which [protects](Transaction::protect) some records.
-    /// `changes` already omits the deletes of those records. The leader must still write the other
-    /// changes so that they lose against concurrent writes.
+    /// True if the transaction is a clean-up after a node that was down (see
+    /// [`Transaction::protect`]). `changes` already omits the deletes of records that this node has
+    /// written since its return. The leader must still write the other changes so that they lose
+    /// against concurrent writes.
     is_protecting: bool,
     #[serde(borrow)]
     changes: Vec<EncodedChange<'a>>,
@@ -214,8 +215,9 @@ impl<'a> Call<'a> {
         }
         let now = transaction.start.now;
         let reply = procedure(transaction, self.argument)?;
-        // A proposal has set the transaction's time back to the time at which the requester read.
-        // If an element that was read has expired since then, the condition no longer holds.
+        // For a proposal, the procedure has set the transaction's time back to when the requester
+        // ran it. If an element that the requester read has expired since then, the read is
+        // outdated, and the proposal is refused.
         let times = [transaction.start.now, now];
         let may_read = transaction.start.now == now || transaction.stage();
         if !may_read || self.condition.has_expiring_element(transaction.records, times) {
@@ -254,8 +256,8 @@ fn execute_proposal(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<V
     if !transaction.stage() {
         return Err(Refused::Changed);
     }
-    // The requester decided on these writes at its own time. If a collection's deadline has passed
-    // since then, the commit can tell from this earlier time (`LateKeys`).
+    // Use the time at which the requester ran the transaction. The commit can then tell that a
+    // collection has expired since, and must not get new elements (see `LateKeys`).
     transaction.start.now = Millis(began);
     if is_protecting {
         transaction.protect(|_| false);
@@ -296,21 +298,23 @@ fn restage(
     }
 }
 
-/// Maximum size of the operations of one part, in bytes. Larger ones gain little by sharing.
+/// Maximum size of one caller's operations (a *part*) in a [`SharedCall`], in bytes. Larger
+/// operations gain little from sharing a request.
 const MAX_PART_BYTES: usize = 2_048;
 
-/// Maximum number of operations of one part. Their results fit into [`MAX_RESULT_BYTES`], even if
-/// each is a 64-bit integer in digits.
+/// Maximum number of operations of one caller in a [`SharedCall`]. Their results fit into
+/// [`MAX_RESULT_BYTES`], even if each is a 64-bit integer in digits.
 const MAX_PART_OPERATIONS: usize = 4;
 
-/// Maximum size of the results of one part in the reply, in bytes.
+/// Maximum size of one caller's results in the reply to a [`SharedCall`], in bytes.
 const MAX_RESULT_BYTES: usize = MAX_REMEMBERED_PAYLOAD / SharedCall::MAX_PARTS;
 
-/// The usual size of a part, in bytes. A new call allocates this much for each possible part.
+/// The usual size of one caller's operations in a [`SharedCall`], in bytes. A new call allocates
+/// this much for each possible caller.
 const USUAL_PART_BYTES: usize = 160;
 
-/// The status byte of a part in the reply. A cancelled part gets `REFUSED`, but no caller waits for
-/// that result.
+/// The status bytes with which each caller's result begins, in the reply to a [`SharedCall`]. A
+/// cancelled part gets `REFUSED`, but no caller waits for that result.
 const REFUSED: u8 = 0;
 const UNCHANGED: u8 = 1;
 const WRITTEN: u8 = 2;
@@ -354,7 +358,8 @@ pub struct SharedCall {
     cancelled: u32,
 }
 
-/// The result of a part that the leader has executed.
+/// The result of one caller's operations (a *part*) in a [`SharedCall`] that the leader has
+/// executed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PartResult<'a> {
     /// The results of the operations, for [`Call::results`](crate::Call::results).
@@ -475,7 +480,8 @@ pub(crate) fn execute_parts(
     let parts = successors(split_by_length(encoded), |(_, later)| split_by_length(later));
     let is_complete = parts.clone().take(SharedCall::MAX_PARTS).any(|(_, later)| later.is_empty());
     // Refuse a shared call in a strict table; no node sends one there. A strict table may have to
-    // roll back an entire call, but the loop below makes the changes of each part final.
+    // roll back an entire call. That would be impossible, because the loop below marks the changes
+    // of each part as final.
     if !is_complete || transaction.is_strict() {
         return Err(Refused::NoProcedure);
     }

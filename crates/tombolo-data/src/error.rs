@@ -79,9 +79,9 @@ pub enum TransactionError {
          the conflict function"
     )]
     Unresolved,
-    /// A clean-up after a node that was down would have changed a
-    /// [protected](crate::Transaction::protect) record, which that node may have written since its
-    /// return.
+    /// The transaction is a clean-up of the records of a node that was down, and would have changed
+    /// a record which that node may have written since its return. See
+    /// [`Transaction::protect`](crate::Transaction::protect).
     #[error(
         "the node that was down has returned, and may have written this key since, so the cleanup \
          must not change the key; skip it"
@@ -108,7 +108,8 @@ pub enum TransactionError {
          one lease among several keys"
     )]
     TooManyLeases,
-    /// A call was given a lease, but neither writes a value nor removes one by its owner.
+    /// An operation was given a lease, but cannot use it: the operation neither writes a value that
+    /// the lease could own, nor removes a value that the lease owns.
     #[error(
         "this call neither writes a value nor removes one by its owner, so it cannot use a lease; \
          nothing was changed; leave `.lease()` out"
@@ -126,7 +127,8 @@ pub enum StringsOnly {
     /// The table stores typed Rust values (`encoding=typed`).
     #[error("it has encoding=typed; use a table with encoding=bytes, or a Database in Rust")]
     Typed,
-    /// The records of the table end with their node or lease.
+    /// The table has `owner_down=hide`, so each record disappears with the node or lease that owns
+    /// it.
     #[error(
         "it has owner_down=hide, so each record disappears with its own node or lease; for sets \
          whose members disappear that way, use a table with kind=bag and owner_down=hide; \

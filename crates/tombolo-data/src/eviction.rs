@@ -6,10 +6,11 @@
 //!
 //! # Choosing victims
 //!
-//! The [`Evictor`] works like the CLOCK algorithm. The store spreads keys over [`SAMPLE_SLOTS`]
-//! slots by their hashes, and a *hand* sweeps these slots in a circle. Each search samples the next
-//! 128 or so keys, lowers their [`LfuCounter`]s, and chooses the quarter that the eviction policy
-//! ranks lowest.
+//! A *victim* is a key that is chosen for eviction. The [`Evictor`] works like the CLOCK algorithm.
+//! The store spreads keys over [`SAMPLE_SLOTS`] slots by their hashes, and a *hand* sweeps these
+//! slots in a circle. Each search samples the next 128 or so keys, and lowers their
+//! [`LfuCounter`]s. Those that the eviction policy allows are *candidates*, and the quarter that it
+//! ranks lowest become victims.
 //!
 //! # Keys with a TTL
 //!
@@ -44,8 +45,9 @@ use xxhash_rust::xxh3::xxh3_64;
 /// for each victim; Redis uses five.
 const SAMPLE_KEYS: usize = 128;
 
-/// Number of samples after which a search is satisfied with [`MIN_CANDIDATES`] candidates. Eligible
-/// keys may be rare if the policy evicts only keys with an expiry.
+/// A search for keys to evict normally goes on until it has half a sample's worth of candidates.
+/// After this many samples, it is satisfied with [`MIN_CANDIDATES`]. Candidates may be rare if the
+/// policy evicts only keys with an expiry.
 const USUAL_SAMPLES: usize = 32;
 
 /// The number of candidates that a search tries to find, even if that takes [`MAX_SAMPLES`]
@@ -58,8 +60,9 @@ const MAX_SAMPLES: usize = 256;
 /// Maximum number of candidates for one transaction, which holds the table's lock meanwhile.
 const MAX_CANDIDATES_PER_TRANSACTION: usize = 10_000;
 
-/// The maximum number of elements of a collection that is evicted by an early expiry. That takes a
-/// write for each element, whereas one range tombstone deletes a collection of any size.
+/// A collection with a TTL is normally evicted by making it expire early, so that a concurrent TTL
+/// update can bring it back. That takes a write for each element. So a collection with more
+/// elements than this is deleted instead, which takes one range tombstone.
 const MAX_RECLAIMED_ELEMENTS: usize = 256;
 
 /// Bytes that a record takes beside its key and value.
@@ -82,16 +85,18 @@ pub(crate) struct Evictor {
     chosen: IntoIter<Candidate>,
     /// Victims in other tables, which the caller evicts once it has released this table's lock.
     pub(crate) displaced: Vec<(TableId, Victim)>,
-    /// The slot at which the next search begins. The same hand sweeps this table and its
-    /// neighbours.
+    /// The hash slot at which the next search for victims begins, like the hand of the CLOCK
+    /// algorithm. The search samples the same slots in this table and in the node's other tables.
     hand: u64,
-    /// True if the current sweep halves the LFU counters of the keys.
+    /// True if the current pass over all keys halves their LFU counters.
     halves: bool,
-    /// When the last halving sweep began, or else the first sweep.
+    /// When the last pass over all keys began that halved the LFU counters. Before the first such
+    /// pass, the time of the first search.
     halved: Option<Millis>,
-    /// The number of slots that the hand has swept since it last found a candidate.
+    /// The number of hash slots that were searched since a key was last found that may be evicted.
     empty_slots: u64,
-    /// The period in which no search starts, because a full sweep has found no candidate.
+    /// The period in which no search starts, because a pass over all keys has found none that may
+    /// be evicted.
     pause: Range<Millis>,
 }
 
@@ -138,8 +143,9 @@ impl Evictor {
         Ok(evicted)
     }
 
-    /// Returns true if `victim` is among the last entries of `displaced`. In a small table, the
-    /// hand can reach a key again before the caller has evicted that key.
+    /// Returns true if `victim` of another table was chosen recently, and still waits in
+    /// `displaced`. In a small table, the search can reach a key again before the caller has
+    /// evicted that key.
     fn has_displaced(&self, table: TableId, victim: &Victim) -> bool {
         let mut latest = self.displaced.iter().rev().take(SAMPLE_KEYS);
         latest.any(|(other, known)| *other == table && known.key == victim.key)
@@ -150,7 +156,8 @@ impl Evictor {
         self.chosen.len() > 0 || !self.pause.contains(&now)
     }
 
-    /// Ends a pause early. A key has got a TTL, so a `volatile-…` policy may find a victim again.
+    /// Lets the search for victims run again, if it was paused because it found none. Called when a
+    /// key gets a TTL, because a `volatile-…` policy may evict that key.
     pub(crate) fn wake(&mut self) {
         self.empty_slots = 0;
         self.pause = Range::default();
@@ -220,7 +227,8 @@ impl Evictor {
         SAMPLE_SLOTS - left
     }
 
-    /// Returns the LFU counter that a key has after the hand has passed the key.
+    /// Returns a key's LFU counter after the search for victims has sampled the key. Under LRU the
+    /// counter drops each time. Under LFU it drops only in a pass that halves the counters.
     fn aged(&self, policy: Evict, usage: LfuCounter) -> LfuCounter {
         let goes_by_number = matches!(policy, Evict::AllKeysLfu | Evict::VolatileLfu);
         match goes_by_number {
@@ -230,9 +238,10 @@ impl Evictor {
         }
     }
 
-    /// Moves the hand to `slot`. At the start of a sweep, decides whether this sweep halves the LFU
-    /// counters. Halving goes by time, and not by the number of sweeps. Otherwise a flood of writes
-    /// would cause many sweeps, and popular keys would lose their counts.
+    /// Moves the search position to `slot`. When a new pass over all keys begins, decides whether
+    /// that pass halves the LFU counters. Halving goes by time, and not by the number of passes.
+    /// Otherwise a flood of writes would cause many passes, and popular keys would lose their
+    /// counts.
     fn advance(&mut self, slot: u64, now: Millis) {
         self.hand = slot % SAMPLE_SLOTS;
         let halved = self.halved.get_or_insert(now);
@@ -332,8 +341,9 @@ impl Victim {
         if !is_eligible || is_used {
             return Ok(false);
         }
-        // Skip a collection of which a sync has brought only a part. The search has not called
-        // `is_ahead_of_sync`, because that reads every element.
+        // Skip a collection of which a sync has brought only a part, because the rest would arrive
+        // afterwards and stay. `is_ahead_of_sync` reads every element, so it is checked only now,
+        // and not during the search.
         if replication.is_cut_by_sync(&self.key)
             || replication.is_ahead_of_sync(transaction.records, &self.key, transaction.start.now)
         {
@@ -450,9 +460,12 @@ impl<S: Store> ReplicationState for Table<S> {
     }
 }
 
-/// Removes those `chosen` collections that could only be deleted, and not expired early, because a
-/// delete would win over the other side's TTL updates. Does so only if at least a quarter of
-/// `chosen` remains, so that every victim is still among the least used keys.
+/// During a partition, removes from `chosen` the collections with a TTL that could only be evicted
+/// by a delete. A delete is final, even if the other side has extended the TTL. Other collections
+/// with a TTL are evicted by an early expiry, which the other side can undo.
+///
+/// Does nothing unless at least a quarter of `chosen` remains, so that every victim is still among
+/// the least used keys.
 ///
 /// For example, a client sets one field of a session just before a network partition. Node A does
 /// not know whether the other side has that field, so A could only delete the session.

@@ -25,10 +25,11 @@ pub(crate) const WRITE: u64 = 64;
 /// Number of bytes that are read or copied for one unit.
 const BYTES_PER_UNIT: usize = 32;
 
-/// Units that a proportional allowance gains for each key, element or argument that the transaction
-/// works on.
+/// The extra units of work that an [`Allowance::Proportional`] permits for each key, element or
+/// argument that the transaction works on.
 const UNITS_EARNED_PER_ITEM: u64 = 256;
-/// Units that a proportional allowance gains for each byte of those items.
+/// The extra units of work that an [`Allowance::Proportional`] permits for each byte of the keys,
+/// elements and arguments that the transaction works on.
 const UNITS_EARNED_PER_BYTE: u64 = 2;
 
 /// Units for about a second.
@@ -135,8 +136,9 @@ impl Meter {
         state.is_proportional.store(allowance != Allowance::Fixed(limit), Relaxed);
     }
 
-    /// Restarts a proportional allowance if half a second of work was spent, and the meter has not
-    /// halted. Returns true if it did.
+    /// Starts counting from zero again with [`Allowance::LONG`]. Does so only if the allowance is
+    /// proportional, half a second of work was spent, and the meter has not halted. Returns true if
+    /// it did.
     pub(crate) fn renew(&self) -> bool {
         let is_due =
             self.is_proportional() && self.spent() > UNITS_PER_SECOND / 2 && self.halt().is_none();
@@ -158,7 +160,8 @@ impl Meter {
         self.0.is_proportional.load(Relaxed)
     }
 
-    /// Raises a proportional allowance for `items` items with `bytes` bytes in all.
+    /// Permits more work, because the transaction works on `items` keys, elements or arguments with
+    /// `bytes` bytes in all. Does nothing if the allowance is fixed, or the meter has halted.
     #[inline]
     pub fn earn(&self, items: usize, bytes: usize) {
         if self.is_proportional() && self.halt().is_none() {

@@ -13,7 +13,12 @@
 //! the core's `Table`.
 //!
 //! A record *shows* a value if readers see it: the value has not expired, its owner is not hidden,
-//! and the conflict policy has chosen it among its siblings.
+//! and the conflict policy has chosen it among its siblings. A *conflict function* is a conflict
+//! policy that is written by the application.
+//!
+//! A *bag* is a table with several values, called *objects*, under each key. A *page* is a block of
+//! a few KB in which the store packs the elements of a collection. A *reset* is the version of a
+//! counter shard by which `DEL` or `SET` cancels the shard's increments.
 
 use crate::encoding::{
     BagFormat, Bytes, CollectionType, OriginTally, RecordRole, RunExtents, Subkey, TtlRecord,
@@ -34,7 +39,8 @@ use tombolo_core::{
 /// integers in ascending order.
 pub(crate) const MAX_ORDERED_ELEMENTS: usize = 512;
 
-/// The number of slots over which [`Records::sample`] spreads the keys.
+/// The number of *slots* for [`Records::sample`]. Each key's hash assigns the key to one slot, so a
+/// range of slots is a random sample of the keys.
 pub const SAMPLE_SLOTS: u64 = 1 << 32;
 
 /// A function that gets the string and the collection of a key. To keep the collection, it takes a
@@ -49,7 +55,8 @@ pub type DueCollection = (Millis, Box<[u8]>);
 pub struct SampledKey<'a> {
     /// The key of a string or of a collection.
     pub key: &'a [u8],
-    /// The key's LFU counter before this sample has lowered it.
+    /// How recently or how often the key was used. This is the value from before the sampling,
+    /// which may lower the counter.
     pub usage: LfuCounter,
     /// The time of the latest write.
     pub written: Millis,
@@ -118,13 +125,14 @@ pub trait Records {
 
     /// Returns a snapshot of a bag's index, or `None` if the table is no bag.
     ///
-    /// If owners were just hidden or shown, their records may have to be indexed again first. That
-    /// is done in steps, and `may_continue` gets the number of records of each step. If it returns
-    /// false, the result is `None`, and a later call continues the work.
+    /// If an owner has just gone down or come back, its records have become hidden or visible, and
+    /// the index must be updated first. That is done in steps, and `may_continue` gets the number
+    /// of records of each step. If it returns false, the result is `None`, and a later call
+    /// continues the work.
     fn bag(&self, may_continue: &mut dyn FnMut(usize) -> bool) -> Option<Box<dyn BagSnapshot>>;
 
     /// Passes the visible records between two bounds to `visit`, in the order of their keys, until
-    /// it breaks. Does nothing in a table without that order.
+    /// `visit` returns `Break`. Does nothing in a table that does not keep its keys sorted.
     fn ascend(
         &self,
         bounds: [Bound<&[u8]>; 2],
@@ -132,12 +140,13 @@ pub trait Records {
         visit: &mut dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()>,
     );
 
-    /// The collection under `key` as it is at `now`. `None` if no record of one is left. A hash
-    /// whose fields have all expired has no elements.
+    /// Returns the collection under `key` as it is at `now`. `None` if the key has no records of a
+    /// collection, not even a TTL record. A hash whose fields have all expired has no elements.
     fn collection(&self, key: &[u8], now: Millis) -> Option<Arc<dyn Collection>>;
 
-    /// Returns a clone of `found` to edit, which shares its pages until they are edited. `found`
-    /// must be a result of [`Records::collection`]. `None` gives a clone without records.
+    /// Returns a private copy of `found`, for a staged transaction to edit. The copy shares its
+    /// memory with the table until it is edited. `found` must be a result of
+    /// [`Records::collection`]. `None` gives an empty copy.
     fn clone_of(&self, found: Option<&dyn Collection>) -> Box<dyn KeyClone>;
 
     /// Packs elements into the pages of [`PrebuiltPages`](tombolo_core::PrebuiltPages). This does
@@ -175,15 +184,16 @@ pub trait Records {
     /// Returns the cursor at which a scan reaches `key`.
     fn cursor_of(&self, key: &[u8]) -> u64;
 
-    /// At most `limit` collections whose deadline is `now` or earlier, in ascending order. With
-    /// `after`, only those that follow it.
+    /// Returns at most `limit` collections that have expired by `now`, the earliest deadline first.
+    /// With `after`, the list begins after that collection.
     fn due(&self, after: Option<&DueCollection>, now: Millis, limit: usize) -> Vec<DueCollection>;
 
     /// Returns the LFU counter of `key`, if the key exists.
     fn usage(&self, key: &[u8]) -> Option<LfuCounter>;
 
-    /// Passes the keys in `slots` to `visit`, and replaces the LFU counter of each by the result of
-    /// `age`. Keys of all types are spread evenly over the slots below [`SAMPLE_SLOTS`].
+    /// Samples keys for eviction. Each key's hash assigns the key to a slot below [`SAMPLE_SLOTS`].
+    /// This passes the keys in `slots` to `visit`, and replaces the LFU counter of each by the
+    /// result of `age`.
     ///
     /// Returns the end of the visited slots. That is before `slots.end` if they have very many
     /// deleted keys.
@@ -229,14 +239,15 @@ pub trait Records {
     fn bytes(&self) -> usize;
 }
 
-/// An object of a bag, as the bag's index shows it. Each owner that has added the object has its
-/// own *copy*. The index considers only the copies whose owners are not hidden.
+/// One value (*object*) under a key of a bag table, as the bag's index stores it. Each owner that
+/// has added the object has its own *copy*. The index considers only the copies whose owners are
+/// up.
 #[derive(Clone, Copy, Debug)]
 pub struct ShownObject<'a> {
     /// The latest expiry among these copies, or [`TtlRecord::NEVER`].
     pub deadline: Millis,
-    /// The value of the newest copy. It is empty unless the bag has a
-    /// [`SecondKey`](crate::encoding::SecondKey).
+    /// The record value of the newest copy. It is empty if the object itself is part of the
+    /// record's key, which is so unless the bag has a [`SecondKey`](crate::encoding::SecondKey).
     pub value: &'a [u8],
     /// True if the copies have different values, so that the table's policy must choose one.
     pub has_conflict: bool,
@@ -254,8 +265,9 @@ pub trait BagSnapshot: Send + Sync {
     /// Passes the record keys of the visible objects of `key` to `visit`, until it returns false.
     fn records(&self, key: &[u8], now: Millis, visit: &mut dyn FnMut(&[u8]) -> bool);
 
-    /// Passes to `visit` the keys of the records that begin with `prefix` and contain a stored copy
-    /// of `owner`, until `visit` returns false. [`BagSnapshot::set`] does not affect the result.
+    /// Finds the objects that `owner` has added: passes to `visit` each record key that begins with
+    /// `prefix` and has a stored version of `owner`, until `visit` returns false. Changes by
+    /// [`BagSnapshot::set`] do not affect the result.
     fn records_of(&self, owner: Incarnation, prefix: &[u8], visit: &mut dyn FnMut(&[u8]) -> bool);
 
     /// Returns the number of objects under all keys that are not hidden, expired ones included.
@@ -287,8 +299,8 @@ pub(crate) fn each_object(
 
 /// An immutable view of the records of one collection, with an index of its elements.
 ///
-/// Elements that the [`TtlRecord`] hides, and shards that were reset, are
-/// [garbage](Collection::garbage), and the methods on elements ignore them. After a partition, the
+/// The methods on elements ignore [garbage](Collection::garbage): elements that have expired by the
+/// [`TtlRecord`], and counter shards whose increments were all cancelled. After a partition, the
 /// other elements may be of several types. The methods on elements then see only the type that
 /// [`Collection::of`] returns.
 ///
@@ -316,8 +328,8 @@ pub trait Collection: Any + Send + Sync {
     /// Number of elements whose own expiry has passed at `now`.
     fn expired(&self, now: Millis) -> usize;
 
-    /// Returns the highest [position](CollectionType::has_positions) of an element. Takes linear
-    /// time.
+    /// Returns the highest [position](CollectionType::has_positions) of an element: the number that
+    /// records the order of insertion in a hash or set. Takes linear time.
     fn last_position(&self) -> u64;
 
     /// Returns the element with this name. Its value includes the increments in its counter shards.
@@ -332,8 +344,9 @@ pub trait Collection: Any + Send + Sync {
     /// Number of the records of a stream whose names sort before `name`.
     fn count_below(&self, name: &[u8]) -> usize;
 
-    /// Returns the stream's records whose [index key](crate::encoding::stream_index_key) is
-    /// `number`, and whose names are in `from..to`. Also returns their count.
+    /// Finds the pending entries of one consumer of a stream. `number` is the hash of the
+    /// consumer's name (the [index key](crate::encoding::stream_index_key)). Returns the count of
+    /// such records with names in `from..to`, and the records.
     fn indexed_by(
         &self,
         number: u64,
@@ -341,7 +354,8 @@ pub trait Collection: Any + Send + Sync {
         to: &[u8],
     ) -> (usize, Box<dyn Iterator<Item = Element<'_>> + '_>);
 
-    /// The runs that the entries of a stream belong to.
+    /// For a stream, returns the range of ids in which the entries of each *run* lie. A run is the
+    /// entries that one writer has added.
     fn extents(&self) -> Cow<'_, RunExtents>;
 
     /// Returns the element with this rank.
@@ -366,13 +380,15 @@ pub trait Collection: Any + Send + Sync {
     /// Returns true if an element has increments.
     fn has_shards(&self) -> bool;
 
-    /// Returns false if it is known without a search that no element has increments, and that no
-    /// field has [remnants](Collection::remnants).
+    /// A cheap test that lets a write skip two searches. Returns false only if no element has
+    /// counter shards, and no expired hash field has left unexpired records
+    /// ([remnants](Collection::remnants)).
     fn may_have_shards(&self) -> bool;
 
-    /// Passes each shard of an element to `visit`, the oldest first, except those that were reset.
-    /// The shards of a counter belong to the empty name. Returns the [base](Collection::base) of an
-    /// element that has increments.
+    /// Passes each counter shard of the element `name` to `visit`, the oldest first. Skips shards
+    /// whose increments were all cancelled. For a top-level counter, `name` is empty. If the
+    /// element has increments, returns the value that it was last set to (its
+    /// [base](Collection::base)).
     fn shards<'c>(
         &'c self,
         name: &[u8],
@@ -392,17 +408,19 @@ pub trait Collection: Any + Send + Sync {
     /// The records of the elements of all types.
     fn entries(&self) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_>;
 
-    /// Returns the records that readers no longer see: expired elements, and resets.
+    /// Returns the records that readers no longer see: expired elements, and counter shards whose
+    /// increments were all cancelled.
     fn garbage(&self) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_> {
         self.garbage_from(0)
     }
 
-    /// Does [`Collection::garbage`], beginning at the hidden element with this `rank`. The rank is
-    /// taken modulo the number of hidden elements, and is found in logarithmic time.
+    /// Does [`Collection::garbage`], but skips the first `rank` expired elements. `rank` is taken
+    /// modulo the number of expired elements, and the skipping takes logarithmic time.
     fn garbage_from(&self, rank: usize) -> Box<dyn Iterator<Item = CollectionRecord<'_>> + '_>;
 
-    /// Returns the tally from which a range tombstone is made. `None` for a small collection, which
-    /// keeps no tally.
+    /// Returns the latest dot of each process that has written to the collection. `DEL` makes a
+    /// range tombstone from these dots. `None` for a small collection, for which the store does not
+    /// track them.
     fn tally(&self) -> Option<&OriginTally>;
 
     /// A hash of the elements of all types, equal on nodes with the same writes. 0 without
@@ -412,8 +430,8 @@ pub trait Collection: Any + Send + Sync {
     /// Approximate memory of the collection, in bytes.
     fn bytes(&self) -> usize;
 
-    /// For a collection without elements, returns the part of [`Records::bytes`] that freeing its
-    /// TTL record and its resets would release.
+    /// For a collection that has no elements left, returns how many of [`Records::bytes`] its
+    /// remaining records take: the TTL record, and cancelled counter shards.
     fn garbage_bytes(&self) -> usize;
 
     /// Raises the collection's LFU counter: see [`Records::note_use`].
@@ -594,15 +612,16 @@ impl<'a> Element<'a> {
         (self.name, self.value)
     }
 
-    /// Returns the name of a stream's record other than an entry. The store never packs such a
-    /// name, so it can be borrowed for as long as the collection lives.
+    /// Returns the name of a stream's record that is not an entry. The store compresses some names,
+    /// which must be unpacked into a copy, but never these. So the name can be borrowed for as long
+    /// as the collection lives.
     #[inline]
     pub(crate) fn stored_name(&self) -> &'a [u8] {
         self.name.lent().expect("only the names of entries are packed")
     }
 
-    /// Returns the value of a stream's record. The store never packs such a value, so it can be
-    /// borrowed for as long as the collection lives.
+    /// Returns the value of a stream's record. The store never compresses such a value, so it can
+    /// be borrowed for as long as the collection lives.
     #[inline]
     pub(crate) fn stored_value(&self) -> &'a [u8] {
         self.value.lent().expect("no value of a stream is packed")
@@ -649,7 +668,8 @@ pub trait OpenKeys: Store {
     fn note_use_of_string(&mut self, key: &[u8]);
 }
 
-/// The content of a key that the writer has opened.
+/// The content of a key as a direct transaction sees it, with that transaction's own edits. See
+/// [`OpenKeys::open`].
 #[derive(Clone, Copy)]
 pub struct KeyView<'a> {
     /// The string, unless it has expired or has siblings.

@@ -17,12 +17,13 @@ pub struct TableRules {
     pub strings_only: Option<StringsOnly>,
     /// True if the table is a bag: each key has several objects.
     pub is_bag: bool,
-    /// True if each owner that adds an object to a bag gets a copy of its own. Otherwise the last
-    /// write of an object replaces all earlier ones.
+    /// True if the table is a bag that stores a separate copy of a value for each owner that adds
+    /// the value. Otherwise the last write of a value replaces all earlier ones.
     pub keeps_copies: bool,
-    /// True if reads must check for [conflicts](crate::Records::conflict) that need a conflict
-    /// function. [`TableRules::of`] leaves this false. The caller sets it if the table has such a
-    /// function, or has the policy `merge_only`, which leaves conflicts unresolved.
+    /// True if reads must check for siblings among which only the application's conflict function
+    /// can choose (see [`Records::conflict`](crate::Records::conflict)). [`TableRules::of`] leaves
+    /// this false. The caller sets it if the table has such a function, or has the policy
+    /// `merge_only`, which leaves conflicts unresolved.
     pub has_function: bool,
     /// True if the table's conflict function can decide that a key is deleted.
     pub function_may_delete: bool,
@@ -32,8 +33,8 @@ pub struct TableRules {
     pub is_zonal: bool,
     /// True if the writes come from the Raft log. Such a table counts as ordered too.
     pub is_strict: bool,
-    /// The offset between the table's time and the cluster time. Only the log of a strict table
-    /// sets it.
+    /// The offset between the time in the table's records and the cluster time, which users see. It
+    /// is 0 except in a strict table.
     pub clock_offset: ClockOffset,
     /// Time to live of values without an expiry of their own, in milliseconds.
     pub ttl: Option<u64>,

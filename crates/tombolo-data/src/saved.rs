@@ -22,9 +22,10 @@ use std::borrow::Cow;
 use std::time::SystemTime;
 use tombolo_core::Millis;
 
-/// The salt for the run ids of a restored stream. The runs need new ids, because their old writers
-/// may be extending them on another side of a partition. The salt is constant and almost zero, so
-/// that the runs keep their order, and a second restore can recognize them.
+/// A restore XORs this value into the ids of a stream's *runs*, each of which is the entries of one
+/// writer. The runs need new ids, because their old writers may still be adding to them on another
+/// side of a partition. The value is constant and almost zero, so that the runs keep their order,
+/// and a second restore can recognize them.
 const RESTORED_RUN_SALT: RunId = [0, 0, 0, 0, 0, 0, 0, 1];
 
 /// Largest number of elements in a piece.
@@ -33,7 +34,8 @@ const MAX_PIECE_ELEMENTS: usize = 1_024;
 /// A piece ends once its elements have this many bytes.
 const MAX_PIECE_BYTES: usize = 64 << 10;
 
-/// A key, or a part of a large collection.
+/// The unit in which a backup stores keys: a string, a small collection, or a part of a large
+/// collection.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Piece<'a> {
     /// The key, as users know it.
@@ -94,7 +96,8 @@ fn has_passed(expires: Option<u64>, now: Millis) -> bool {
     expires.is_some_and(|at| at <= now.0)
 }
 
-/// The elements of a collection from some rank on.
+/// The elements of a collection that have yet to be saved or compared: those from the index `rank`
+/// on.
 #[derive(Clone, Debug)]
 struct RemainingElements {
     of: SavedType,
@@ -116,7 +119,8 @@ impl RemainingElements {
         Some(RemainingElements { of, elements, rank: 0 })
     }
 
-    /// The elements that have not expired, each with the rank after it.
+    /// Returns the remaining elements that have not expired, each with the index of the element
+    /// after it.
     fn items(&self) -> impl Iterator<Item = (usize, SavedElement<'_>)> {
         let ranked = (self.rank + 1..).zip(self.elements.range(self.rank..self.elements.ranks()));
         let shown = ranked.filter(|(_, element)| self.elements.shows(element));
@@ -333,8 +337,8 @@ pub struct Comparison {
     /// The key, and the type of its collection.
     subject: (Box<[u8]>, Option<SavedType>),
     now: Millis,
-    /// The result for the pieces so far. [`Comparison::state`] overrides it if they have all
-    /// expired.
+    /// The result for the pieces that were compared so far. [`Comparison::state`] returns `Expired`
+    /// instead if everything in those pieces has expired.
     state: KeyState,
     /// True if anything in the pieces so far has not expired.
     is_alive: bool,

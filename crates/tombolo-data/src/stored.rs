@@ -38,7 +38,8 @@ pub fn visit_merging_counters(
             return;
         }
     }
-    // `visit` gets an entry, whose expiry stays in the table's time. So no offset is needed.
+    // No clock offset is needed. It would convert the expiry for users, but `visit` gets a raw
+    // entry, whose expiry stays as it is stored.
     show(
         subkey.is_none().then_some(&entry),
         found.map(CollectionRef::Shared),
@@ -68,8 +69,11 @@ pub fn depend_on(transaction: &mut Transaction<'_>, record: &[u8]) {
 }
 
 /// Writes a value from the conflict log back to `record`, owned by `owner`. Without a value,
-/// deletes the record. The record counts as read before `expires` is called, so `expires` may base
-/// its result on the record: the commit fails if the record has changed.
+/// deletes the record.
+///
+/// `expires` returns the new expiry, and may look at the record's present state for that. The
+/// record is added to the transaction's reads first, so the commit fails if the record changes
+/// afterwards.
 ///
 /// # Errors
 ///

@@ -33,8 +33,8 @@ pub enum Aspect<'a> {
     String,
     /// The expiry of a collection or a counter.
     Ttl,
-    /// The delete of a large collection. Later, when the node frees the deleted elements, it
-    /// reports each of them to watchers as hidden.
+    /// A range tombstone, which deletes an entire large collection. The node frees the deleted
+    /// elements later, and then reports each of them to watchers as hidden.
     RangeTombstone,
     /// The element with this name.
     Element(CollectionType, &'a [u8]),
@@ -47,13 +47,15 @@ pub enum Aspect<'a> {
 pub enum StreamRecord<'a> {
     /// An entry, which [`StreamEntry::of`](crate::StreamEntry::of) reads.
     Entry(StreamId),
-    /// The ids and counts of one writer. Written with each entry, and when the ids change.
+    /// The bookkeeping record of one writer of the stream: the ids and the count of the entries
+    /// that it has added. Written with each entry, and when the stream's ids change.
     Run,
     /// The group with this name. Written when it is created or moved.
     Group(&'a [u8]),
     /// A consumer of the group with this name. Written when it is created, and when it reads.
     Consumer(&'a [u8]),
-    /// A consumer group's read position in one run, or one of its pending entries.
+    /// A consumer group's read position in the entries of one writer, or one of the group's pending
+    /// entries.
     Delivery,
 }
 
@@ -108,8 +110,9 @@ impl<'a> Subject<'a> {
         !self.is_removal(value) && !self.is_of_group()
     }
 
-    /// Returns true if the record belongs to a consumer group. Redis does not count those for
-    /// WATCH, and consumers that wait for an entry would wake each other for ever.
+    /// Returns true if the record belongs to a consumer group. A write of such a record does not
+    /// count as a change of the stream. Redis does not count it for `WATCH`. And each read of a
+    /// consumer would wake the other blocked consumers, for ever.
     #[inline]
     pub(crate) fn is_of_group(self) -> bool {
         !matches!(self.stream_record(), None | Some(StreamRecord::Entry(_) | StreamRecord::Run))
@@ -133,8 +136,8 @@ impl<'a> Subject<'a> {
         })
     }
 
-    /// Returns true if `value` is a frozen counter shard. Compaction writes those, without changing
-    /// the number that readers see.
+    /// Returns true if `value` was written by the compaction of counter shards, which combines the
+    /// shards of ended processes. Such a write does not change the number that readers see.
     #[inline]
     pub fn is_compaction(self, value: &[u8]) -> bool {
         matches!(self.aspect, Aspect::Increments(..)) && CounterShard::is_frozen(value)
@@ -146,8 +149,8 @@ impl<'a> Subject<'a> {
         matches!(self.aspect, Aspect::Increments(..)) && !self.is_removal(value)
     }
 
-    /// Returns true if this value of the record stands for a removal: the reset of a counter shard,
-    /// or a range tombstone.
+    /// Returns true if writing this value to the record is really a removal: it cancels the
+    /// increments of a counter shard, or it is a range tombstone.
     #[inline]
     pub fn is_removal(self, value: &[u8]) -> bool {
         match self.aspect {
@@ -183,7 +186,8 @@ impl<'a> Subject<'a> {
         use CollectionType::{Hash, Set, SortedSet};
         let subject = Subject::of(&change.key);
         let is_payload = match subject.aspect {
-            // The record with the announcements of a transaction has a reserved key.
+            // Keep the value of the internal record that carries a transaction's keyspace events.
+            // It has a reserved key.
             Aspect::String => !Subject::is_reserved(subject.key),
             Aspect::Element(..) => subject.stream_record() != Some(StreamRecord::Run),
             Aspect::Ttl | Aspect::RangeTombstone | Aspect::Increments(..) => false,

@@ -3,8 +3,9 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tombolo_core::{LATEST_START, Millis};
 
-/// Milliseconds by which the time of a table is ahead of the cluster time. Only a strict table has
-/// an offset other than 0, because its time does not follow a jump of the clocks.
+/// Milliseconds by which a table's own time is ahead of the *cluster time*, the time on which most
+/// nodes agree. Only a strict table has an offset other than 0, because its time does not follow a
+/// jump of the clocks.
 ///
 /// Records store the table's time, and users give and see the cluster time. Conversions saturate.
 /// They leave 0 and `u64::MAX` as they are, which stand for "long ago" and "never".

@@ -24,19 +24,20 @@ pub(crate) fn round_interval(limits: TableLimits) -> u64 {
     MAX_GC_ROUND_MS.min(limits.max_drift).max(1)
 }
 
-/// The number of rounds for which a node may leave writes unconfirmed before it counts as absent.
+/// The number of rounds of garbage collection within which a node must report that it has this
+/// node's writes. Otherwise the node counts as *absent*: down, cut off or lagging.
 pub(crate) const ABSENT_AFTER_ROUNDS: u64 = 2;
 
 /// The number of rounds for which garbage still waits for a lagging node whose link has stayed up.
 /// Beyond that, such a node could fill the memory of the others.
 pub(crate) const MAX_LAG_ROUNDS: u64 = 30;
 
-/// The shortest pause of the eviction search after a full sweep without a candidate, in
-/// milliseconds.
+/// If the search for keys to evict has passed over all keys without finding one, it pauses for at
+/// least this many milliseconds.
 pub(crate) const MIN_EVICTION_PAUSE_MS: u64 = 10;
 
-/// In large tables, that pause lasts one millisecond for this many keys. A sweep takes about a
-/// twentieth of its pause.
+/// In a large table, the pause after a fruitless search for keys to evict lasts one millisecond for
+/// this many keys. Searching all keys then takes about a twentieth of the pause.
 pub(crate) const KEYS_PER_PAUSE_MS: u64 = 1_000;
 
 /// The shortest time between two halvings of a key's LFU count, in milliseconds.

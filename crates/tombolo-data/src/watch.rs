@@ -26,7 +26,8 @@ use xxhash_rust::xxh3::xxh3_64;
 #[derive(Debug)]
 pub struct WatchedKeys {
     reads: ReadSet,
-    /// For each key of `reads`, the count of its arrivals when the watch began.
+    /// For each key of `reads`, its [`Arrivals::count`] when the watch began. A higher count means
+    /// that a write has added something to the key since.
     arrivals: Vec<u64>,
     /// The writes that the table had when the watch began.
     seen: VersionVector,
@@ -52,8 +53,8 @@ impl WatchedKeys {
         self.reads.keys()
     }
 
-    /// Returns true if this node has applied an [arrival](Subject::arrival) under a watched key
-    /// since the watch began.
+    /// Returns true if, since the watch began, this node has applied a write that gave a watched
+    /// key a value, an element or an expiry (an [arrival](Subject::arrival)).
     pub fn has_arrivals<S: Store + AsMut<Arrivals>>(&self, table: &mut Table<S>) -> bool {
         let arrivals = table.store_mut().as_mut();
         self.keys().zip(&self.arrivals).any(|(key, before)| arrivals.count(key) != *before)
@@ -64,8 +65,9 @@ impl WatchedKeys {
         self.reads.is_valid(records, now)
     }
 
-    /// Returns the condition for a request. `None` if this node knows already that a key has
-    /// changed or expired.
+    /// Returns the condition that a request to the leader carries, so that the leader executes the
+    /// request only if the watched keys are unchanged. `None` if this node knows already that a key
+    /// has changed or expired.
     pub fn condition<S: Store + AsMut<Arrivals>>(
         &self,
         table: &mut Table<S>,
@@ -75,8 +77,9 @@ impl WatchedKeys {
         if self.has_arrivals(table) || !self.is_unchanged(records, now) {
             return None;
         }
-        // A sync advances the version vector, but does not bring a key that came and went. So after
-        // a sync, the leader must check all writes since the watch began.
+        // A sync advances the version vector, but does not bring a key that was created and deleted
+        // again, so this node cannot have checked such writes. If there was a sync (`claims` has
+        // changed), the leader must therefore check all writes since the watch began.
         let checked = if table.claims() == self.claims { table.seen() } else { self.seen.clone() };
         Some(self.reads.clone().checked_up_to(&checked))
     }
@@ -87,8 +90,9 @@ impl WatchedKeys {
     }
 }
 
-/// Counts the [arrivals](Subject::arrival) under the keys that clients of this node watch, or are
-/// blocked on. The store reports every value that it applies, whichever node wrote it.
+/// Counts the [arrivals](Subject::arrival), the writes that add something to a key, for each key
+/// that clients of this node watch or are blocked on. The store reports every value that it
+/// applies, whichever node wrote it.
 #[derive(Default, Debug)]
 pub struct Arrivals {
     watched: BTreeMap<Box<[u8]>, WatchedKey>,
@@ -106,7 +110,8 @@ struct WatchedKey {
 }
 
 impl Arrivals {
-    /// Adds a watcher of `key`. Returns the count to compare [`Arrivals::count`] with.
+    /// Adds a watcher of `key`, and returns the key's present [`Arrivals::count`]. If the count is
+    /// higher later, a write has added something to the key.
     pub(crate) fn watch(&mut self, key: &[u8]) -> u64 {
         let watched = self.watched.entry(key.into()).or_default();
         watched.watchers += 1;
@@ -122,7 +127,7 @@ impl Arrivals {
         }
     }
 
-    /// Number of arrivals under a key since it has had watchers.
+    /// Returns the number of writes that have added something to `key` since it has had watchers.
     pub(crate) fn count(&self, key: &[u8]) -> u64 {
         self.watched.get(key).map_or(0, |watched| watched.arrivals)
     }
@@ -167,12 +172,12 @@ impl Arrivals {
     }
 }
 
-/// Number of arrivals that are remembered, in 256 KiB. They must cover the time that a request
-/// takes from its requester to its execution.
+/// The number of its own writes that a leader remembers for checking `WATCH`, which take 256 KiB.
+/// They must cover the time between the check on the client's node and the execution on the leader.
 const MAX_RECENT_ARRIVALS: usize = 16_384;
 
-/// The latest [arrivals](Subject::arrival) among this node's own writes. A leader checks the
-/// watched keys of a request against them.
+/// The keys to which this node's latest writes have added something (their
+/// [arrivals](Subject::arrival)). A leader checks the watched keys of a request against them.
 ///
 /// Invariant: the sequence numbers in `arrivals` ascend.
 #[derive(Default)]
@@ -184,7 +189,7 @@ pub(crate) struct RecentArrivals {
 }
 
 impl RecentArrivals {
-    /// Notes an arrival under `key` by the write `seq`.
+    /// Notes that this node's write with the sequence number `seq` has added something to `key`.
     #[inline]
     pub(crate) fn note(&mut self, key: &[u8], seq: u64) {
         debug_assert!(self.arrivals.back().is_none_or(|(last, _)| *last < seq), "in order");
@@ -205,7 +210,8 @@ impl RecentArrivals {
         *self = RecentArrivals { arrivals: VecDeque::new(), forgotten: seq };
     }
 
-    /// Returns true if it is certain that none of `keys` had an arrival after the write `seq`.
+    /// Returns true if it is certain that no write of this node after the sequence number `seq` has
+    /// added anything to one of `keys`.
     pub(crate) fn has_none_after<'k>(
         &self,
         keys: impl Iterator<Item = &'k [u8]>,

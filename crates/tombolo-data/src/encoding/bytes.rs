@@ -14,8 +14,8 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::ops::Deref;
 
-/// The maximum number of bytes that are stored inline: enough for a list position, the digits of an
-/// integer, or a plain counter shard.
+/// The maximum number of bytes that are stored inline: enough for the name of a list element, the
+/// digits of an integer, or an ordinary counter shard.
 const INLINE_BYTES: usize = 38;
 
 /// Bytes that are borrowed or owned, like a `Cow`. Up to 38 owned bytes need no allocation.
@@ -292,8 +292,9 @@ impl fmt::Debug for Bytes<'_> {
 
 /// Appends `number` to `bytes` in LEB128, as postcard would.
 ///
-/// Every `XADD` decodes and encodes the record of its run, which has 17 numbers. Serde takes twice
-/// as long for that, so runs and entry headers use this function and [`take_varint`].
+/// Every `XADD` decodes and encodes its writer's bookkeeping record (a `Run`), which has 17
+/// numbers. Serde takes twice as long for that, so runs and entry headers use this function and
+/// [`take_varint`].
 #[inline(always)]
 pub(super) fn push_varint(bytes: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {

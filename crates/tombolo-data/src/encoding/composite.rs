@@ -85,14 +85,16 @@ fn split(bytes: &[u8]) -> Option<(&[u8], u8, &[u8])> {
     Some((&bytes[..at], *after, rest))
 }
 
-/// A function that extracts the field which identifies an object within its key, such as a user id.
-/// It returns `None` if the object lacks that field. A result never begins with the byte 0.
+/// A function that extracts from a value of a bag the field that identifies the value within its
+/// key, such as a user id. It returns `None` if the value lacks that field. A result never begins
+/// with the byte 0.
 pub type SecondKey = Arc<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
 
-/// How a bag stores an object as a record.
+/// How a bag table stores one of the values (*objects*) under a key as a record.
 ///
-/// Without a [`SecondKey`], the object itself is the identity in the record's key, and the record's
-/// value is empty. With one, the extracted field is the identity, and the object is the value.
+/// The record's key is the user's key, followed by an *identity* that tells the objects apart.
+/// Without a [`SecondKey`], the object itself is the identity, and the record's value is empty.
+/// With one, the extracted field is the identity, and the object is the record's value.
 #[derive(Clone)]
 pub struct BagFormat(pub Option<SecondKey>);
 

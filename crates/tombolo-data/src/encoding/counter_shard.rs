@@ -33,11 +33,13 @@ use tombolo_core::{Dot, EntryRef, Incarnation, Store};
 /// The length of the id at the end of a shard's name, in bytes: see [`CounterShard::name`].
 pub const SHARD_ID_BYTES: usize = 24;
 
-/// The length of a plain shard's value, in bytes: the cluster size, and one [`VersionedTotal`].
+/// The length in bytes of an encoded *plain* shard, one that was never reset or frozen and has no
+/// decimal places. It has the cluster size, and one [`VersionedTotal`].
 const PLAIN_BYTES: usize = 2 + 32;
 
-/// The low three bits of the first number of a plain shard after [`CounterShard::pack`]. They say
-/// that one total follows (bits 1 and 2), and no count of compactions (bit 0).
+/// The flags with which [`CounterShard::pack`] marks a shard that was never reset or frozen. They
+/// are the low three bits of the first packed number. Bits 1 and 2 count the totals that follow,
+/// here one. Bit 0 says whether a count of compactions follows, here not.
 const PACKED_PLAIN: u64 = 1 << 1;
 
 /// A fraction has 36 digits, and is packed as two numbers of 18 digits. This is the divisor.
@@ -51,8 +53,8 @@ const SCALED_ONE: u128 = 10_u128.pow(DECIMAL_PLACES as u32);
 
 /// One writer's increments of a counter, a hash field or a score. This is the value of a record.
 ///
-/// The shard contributes `compacted + latest - reset` to the number, or nothing if the reset has
-/// seen the latest version.
+/// The shard contributes `compacted + latest - reset` to the number. It contributes nothing if a
+/// `SET` or `DEL` has cancelled its latest increment.
 ///
 /// Invariant: only the shard's own writer raises `latest`, and each increment raises its version.
 /// So a merge can simply keep the higher version of `latest`, and of `reset`.
@@ -60,10 +62,12 @@ const SCALED_ONE: u128 = 10_u128.pow(DECIMAL_PLACES as u32);
 pub struct CounterShard {
     /// The total of all increments that the writer has made in this shard.
     latest: VersionedTotal,
-    /// The value of `latest` that the most recent reset has seen, and so cancels.
+    /// The value that `latest` had when a `SET` or `DEL` last cancelled the increments. Such a
+    /// cancellation is called a *reset*.
     reset: VersionedTotal,
-    /// The total of other shards that were compacted into this one. Its version is the version of
-    /// `latest` at which the shard was frozen, or 0 if it never was.
+    /// The total of other shards, which compaction has moved into this one. Compaction first
+    /// *freezes* a shard: it marks the shard as final, because its writer has ended. The version of
+    /// this field is that of `latest` at the freeze, or 0 if the shard was never frozen.
     compacted: VersionedTotal,
     /// How often other shards were compacted into this one. A merge prefers the higher count, so
     /// that a compaction wins over a concurrent freeze.
@@ -81,8 +85,9 @@ impl CounterShard {
         CounterShard::with_parsed(value, |shard| shard)
     }
 
-    /// Calls `inspect` with the shard in `value`. The compiler inlines a separate copy of `inspect`
-    /// for plain shards, and removes all code for resets and compaction from that copy.
+    /// Parses the shard in `value`, and calls `inspect` with it. Most shards were never reset or
+    /// frozen. The compiler inlines a separate copy of `inspect` for those, and removes all code
+    /// for resets and compaction from that copy.
     #[inline(always)]
     fn with_parsed<R>(value: &[u8], inspect: impl FnOnce(CounterShard) -> R) -> Option<R> {
         match parse_plain_shard(value) {
@@ -93,7 +98,8 @@ impl CounterShard {
         }
     }
 
-    /// Returns the version and the total, if `value` is a plain shard with a 64-bit integer.
+    /// Returns the version and the total, if `value` is a shard that was never reset or frozen, and
+    /// whose total is a 64-bit integer.
     #[inline(always)]
     pub(crate) fn integer_in(value: &[u8]) -> Option<(u64, i64)> {
         let (_, VersionedTotal { version, total }) = parse_plain_shard(value)?;
@@ -140,7 +146,7 @@ impl CounterShard {
             .unwrap_or_default()
     }
 
-    /// Returns true if the value of a record is a shard with increments that no reset has seen.
+    /// Returns true if `value` is a shard with increments that no `SET` or `DEL` has cancelled.
     #[inline]
     pub fn has_total(value: &[u8]) -> bool {
         CounterShard::with_parsed(value, |shard| shard.is_open()) == Some(true)
@@ -152,8 +158,9 @@ impl CounterShard {
         CounterShard::with_parsed(value, |shard| shard.is_open()) == Some(false)
     }
 
-    /// Returns the dot of the reset with the highest version among the siblings of `record`.
-    /// Returns `None` if the record is no shard, or has no reset.
+    /// Returns the dot of the latest *reset* among the siblings of `record`: the version by which a
+    /// `SET` or `DEL` has cancelled the most increments. Returns `None` if the record is no shard,
+    /// or has no reset.
     pub fn latest_reset(store: &dyn Store, record: &[u8]) -> Option<Dot> {
         Subkey::parse(record).filter(|subkey| subkey.role.is_shard())?;
         let mut latest = None;
@@ -165,7 +172,8 @@ impl CounterShard {
         latest.map(|(_, dot)| dot)
     }
 
-    /// Returns true if `value` is a shard that was frozen, and has not been incremented since.
+    /// Returns true if `value` is a *frozen* shard: compaction has marked it as final, because its
+    /// writer has ended, and it has not been incremented since.
     pub fn is_frozen(value: &[u8]) -> bool {
         CounterShard::with_parsed(value, |shard| shard.compacted.version == shard.latest.version)
             == Some(true)
@@ -200,7 +208,8 @@ impl CounterShard {
         Bytes::with_numbers(element, [position, writer.0, unique])
     }
 
-    /// The position of the element that the shard with this name belongs to.
+    /// Reads from a shard's `name` the position of its hash field: the field's place in the order
+    /// of insertion.
     pub fn position(name: &[u8]) -> u64 {
         let own = &name[name.len().saturating_sub(SHARD_ID_BYTES)..];
         own.first_chunk().map_or(0, |position| u64::from_be_bytes(*position))
@@ -231,8 +240,9 @@ impl CounterShard {
         bytes
     }
 
-    /// Returns a compact form of an encoded shard, which the store keeps in memory. Versions are
-    /// stored as their distance from `near`. Returns `None` if the value cannot be packed.
+    /// Returns a compact form of an encoded shard, which the store keeps in memory. Each version is
+    /// stored as its difference from `near`, which takes few bytes if they are close. Returns
+    /// `None` if the value cannot be packed.
     #[inline]
     pub fn pack(value: &[u8], near: u64) -> Option<Bytes<'static>> {
         match parse_plain_shard(value) {
@@ -345,9 +355,10 @@ impl CounterShard {
         let (_, cluster_size) =
             (self.version(), self.cluster_size).max((other.version(), other.cluster_size));
         let open = CounterShard { latest, reset, cluster_size, ..CounterShard::default() };
-        // Drop the `compacted` total if the reset has seen the frozen version. Compaction waits
-        // until every node has all shards concerned. So the node that wrote the reset had seen the
-        // compacted shards too, and meant to cancel their total.
+        // Drop the `compacted` total if a reset has cancelled the version at which the shard was
+        // frozen. That is right even if the reset was concurrent with the compaction. Compaction
+        // waits until every node has all the shards that it combines. So the node that wrote the
+        // reset had seen those shards too, and meant to cancel their total.
         let freezes =
             [self, other].into_iter().filter(|shard| shard.compacted.version > reset.version);
         let freeze = freezes.max_by_key(|shard| (shard.compactions, shard.compacted.version));
@@ -358,7 +369,8 @@ impl CounterShard {
         })
     }
 
-    /// Returns the sum of the increments that no reset has seen. `None` if there are none.
+    /// Returns the sum of the increments that no `SET` or `DEL` has cancelled. `None` if there are
+    /// none.
     #[inline(always)]
     pub fn total(self) -> Option<CounterTotal> {
         if !self.is_open() {
@@ -378,7 +390,7 @@ impl CounterShard {
         self.compacted.total + (self.latest.total - self.reset.total)
     }
 
-    /// Returns true if there are increments that no reset has seen.
+    /// Returns true if there are increments that no `SET` or `DEL` has cancelled.
     #[inline(always)]
     fn is_open(&self) -> bool {
         self.latest.version > self.reset.version
@@ -431,15 +443,18 @@ impl CounterShard {
         Incarnation(writer.map_or(0, |writer| u64::from_be_bytes(*writer)))
     }
 
-    /// Returns true if the process `remover` must write a reset to remove the shard in `entry`,
-    /// because another process may be writing that shard concurrently. Otherwise a plain delete is
-    /// enough, and leaves no garbage.
+    /// Returns true if the process `remover` cannot simply delete the shard in `entry`, but must
+    /// write a *reset*, which cancels the total that it has seen. That is so if another process may
+    /// be writing the shard concurrently. Otherwise a plain delete is enough, and leaves no
+    /// garbage.
     pub fn needs_reset(remover: Incarnation, name: &[u8], entry: EntryRef<'_>) -> bool {
-        // The writer in the shard's name is not enough. A shard from a proposal has the requester
-        // in its name, but the leader stores it, so its dot is the leader's.
+        // The shard is the remover's own only if both its name and its dot say so. A shard from a
+        // proposal has the proposing node in its name, but the leader has written it, so its dot is
+        // the leader's.
         let is_own = CounterShard::writer(name) == remover && entry.dot.origin == remover;
-        // A frozen shard needs no reset either. It is only rewritten by TTL updates, and a range
-        // tombstone removes a TTL update together with the value that it updates.
+        // A frozen shard, whose writer has ended, needs no reset either. Compaction rewrites it
+        // only by TTL updates, and a range tombstone removes a TTL update together with the value
+        // that it updates.
         let is_final = is_own || entry.value.is_some_and(CounterShard::is_frozen);
         // A shard that was reset before may have siblings. Another node may be replacing those by a
         // merged value, which a plain delete would miss.

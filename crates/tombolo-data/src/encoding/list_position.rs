@@ -16,15 +16,18 @@
 use super::Bytes;
 use tombolo_core::Incarnation;
 
-/// The length of a pushed element's name, in bytes. An inserted element's name begins with such a
-/// name, and continues with one or more *levels*.
+/// The length of a pushed element's name, in bytes. The name of an element from `LINSERT` begins
+/// with such a name, and continues with one or more *levels*. Like the digits of a decimal
+/// fraction, the levels place the element between its neighbours.
 const PUSHED_BYTES: usize = 24;
 
-/// The length of a level, in bytes: a 64-bit digit that orders it, the process that chose the
-/// digit, and a number that this process uses only once.
+/// The length of one *level* in the name of an inserted element, in bytes. A level has a 64-bit
+/// number that decides the order (its *digit*), the process that chose the digit, and a number that
+/// this process uses only once.
 const LEVEL_BYTES: usize = 24;
 
-/// Distance between the digits of elements that are inserted in a row.
+/// If elements are inserted one after the other, their sort keys (*digits*) are this far apart.
+/// That leaves room for later insertions between them.
 const STRIDE: u64 = 1 << 32;
 
 /// The position of an element that was pushed onto a list.
@@ -81,9 +84,11 @@ impl ListPosition {
     /// The name of an element that `writer` inserts between two neighbours. `unique` is a number
     /// that the process has not used for any list.
     ///
-    /// The name ends at the first level that has a free digit between those of the neighbours
-    /// (Logoot: Weiss, Urso and Molli). So billions of insertions in a row need one or two levels,
-    /// and no sequence of insertions needs more than one further level for each 32 of them.
+    /// The name works like a decimal fraction between two numbers. It copies the 64-bit digits of
+    /// `before` until there is a free digit between those of the two neighbours, and ends with that
+    /// digit (Logoot: Weiss, Urso and Molli). So billions of insertions in a row need one or two
+    /// digits, and no sequence of insertions needs more than one further digit for each 32
+    /// insertions.
     pub fn between(
         before: &[u8],
         after: Option<&[u8]>,

@@ -279,7 +279,8 @@ impl<'a> Subkey<'a> {
         self.role.is_shard() && CounterShard::is_reset(value)
     }
 
-    /// Returns true if this record with `value` is a counter shard that compaction has frozen.
+    /// Returns true if this record is a counter shard, and `value` marks the shard as final
+    /// (*frozen*). Compaction does that to the shards of processes that have ended.
     pub fn is_frozen(self, value: &[u8]) -> bool {
         self.role.is_shard() && CounterShard::is_frozen(value)
     }

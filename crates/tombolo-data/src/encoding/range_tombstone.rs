@@ -67,10 +67,12 @@ impl TombstoneRange {
 
     /// Returns true if a tombstone with this range removes `version` of the record `subkey`.
     pub fn covers(&self, subkey: Subkey<'_>, version: &EntryRef<'_>) -> bool {
-        // The tombstone also covers a TTL update of a covered value (rule "Expiry and clocks"). The
-        // update names that value by its timestamp. Exception: if `latest` is far after the
-        // update's own timestamp, `latest` came from a wrong clock. Ignore it, or the tombstone
-        // would cover values that were written after the delete.
+        // The tombstone also removes a TTL update of a value that it removes
+        // (rule "Expiry and clocks"). A TTL update has a new dot, and names its value by the
+        // timestamp of the original write. So compare that timestamp with `latest`, the tombstone's
+        // timestamp for that origin. Exception: if `latest` is far after the update's own
+        // timestamp, `latest` came from a wrong clock. Ignore it then, or the tombstone would
+        // remove values that were written after the delete.
         let updates_covered_value = version.meta.original.is_some_and(|original| {
             let latest = self.of(original.origin).timestamp;
             original.timestamp <= latest
@@ -104,8 +106,10 @@ impl TombstoneRange {
     }
 }
 
-/// Returns true if a range tombstone can remove this version: it is an element, or a shard with
-/// increments. A reset must stay, because it cancels increments in later versions of its shard.
+/// Returns true if a range tombstone can remove this version: it is an element, or a counter shard
+/// with increments. A *reset*, the version by which `SET` or `DEL` cancels a shard's increments,
+/// must stay. A later version of the shard repeats those increments, and the reset must cancel them
+/// again.
 #[inline]
 fn is_removable(subkey: Subkey<'_>, version: &EntryRef<'_>) -> bool {
     subkey.role.of().is_some() && version.value.is_some_and(|value| !subkey.is_reset(value))
@@ -135,8 +139,9 @@ struct OriginCounts {
     /// How many stored versions name this origin in their dot, plus how many name it as the origin
     /// of their original write.
     versions: u32,
-    /// The number of counter shards that this origin may simply delete, but that any other process
-    /// must reset.
+    /// The number of this origin's own counter shards. The origin may simply delete them. Any other
+    /// process must cancel them by a reset, because the origin may be incrementing them
+    /// concurrently.
     shards: u32,
 }
 

@@ -1,4 +1,8 @@
-//! The records of a stream. `types/stream/mod.rs` explains runs and marks, and has the operations.
+//! The records of a stream. `types/stream/mod.rs` has the operations, and explains the design.
+//!
+//! A *run* is the entries that one writer has added. A *mark* is a consumer group's read position
+//! in one run. A group gets a new *generation* when it is created or moved, and uses only the marks
+//! of that generation.
 //!
 //! Entries, groups, consumers and pending entries are all elements of one collection, sorted by
 //! name. The first byte of a name is its [`Section`]:
@@ -122,7 +126,8 @@ impl Section {
         name.first() == Some(&(self as u8))
     }
 
-    /// Returns the name of a run or a group.
+    /// Returns the record name of a consumer group, or of a [`Run`]. `rest` is the group's name, or
+    /// the run's id.
     pub(crate) fn name(self, rest: &[u8]) -> Bytes<'static> {
         Bytes::joined(&[self as u8], rest)
     }
@@ -160,7 +165,8 @@ pub(crate) fn entry_name(id: StreamId) -> [u8; 17] {
 
 /// Returns the key of a stream's record in the store's secondary index, which lets `XPENDING` find
 /// the entries of one consumer. For a pending entry the key is a hash of the consumer's name.
-/// Released entries and all other records are not indexed.
+/// Other records are not indexed, nor is a pending entry that its consumer has given back with
+/// `XNACK`.
 pub fn stream_index_key(name: &[u8], value: &[u8]) -> Option<u64> {
     let delivery = Section::Deliveries.has(name).then(|| decode::<Delivery<'_>>(value))?;
     (!delivery.is_released()).then(|| consumer_index_key(delivery.consumer))
@@ -173,12 +179,14 @@ pub(crate) fn consumer_index_key(consumer: &[u8]) -> u64 {
 /// The identity of a [`Run`].
 pub(crate) type RunId = [u8; 8];
 
-/// Ties marks to one [`GroupDefinition`]. Marks from before `XGROUP SETID`, or from an earlier
-/// group of the same name, normally have another generation and are ignored.
+/// An id that ties a group's read positions ([`GroupMark`]) to one [`GroupDefinition`]. Read
+/// positions from before `XGROUP SETID`, or from an earlier group of the same name, normally have
+/// another generation, and are ignored.
 pub(crate) type Generation = [u8; 8];
 
-/// Returns the record name of a group's mark in `run`. An empty `run` gives the common prefix of
-/// the group's marks in this generation.
+/// Returns the name of the record that stores a group's read position in `run`, the entries of one
+/// writer. An empty `run` gives the common prefix of all such records of the group in this
+/// generation.
 pub(crate) fn mark_name(group: &[u8], generation: Generation, run: &[u8]) -> Bytes<'static> {
     let mut name = Section::Marks.name_in(group, &generation);
     name.extend(run);
@@ -187,8 +195,9 @@ pub(crate) fn mark_name(group: &[u8], generation: Generation, run: &[u8]) -> Byt
 
 /// Returns the name and the value that a record gets in a copy of its stream.
 ///
-/// All ids of runs and writers are XORed with `salt`. The copy must not share a run with the
-/// original, because that run's writer may be extending it on another side of a partition.
+/// The copy must not share a run (one writer's entries) with the original, because that writer may
+/// still be adding to the run on another side of a partition. So all ids of runs and writers are
+/// XORed with `salt`.
 pub(crate) fn copied(name: &[u8], value: &[u8], salt: RunId) -> (Vec<u8>, Vec<u8>) {
     let change = |id: Option<&mut RunId>| {
         id.into_iter().flatten().zip(salt).for_each(|(byte, salt)| *byte ^= salt);
@@ -280,8 +289,8 @@ impl Run {
 
 /// The ids that a stream remembers beyond its entries, such as the last generated id.
 ///
-/// Each run stores a copy. The stream's head is the maximum of those copies that have the most
-/// `lowerings`.
+/// Each writer stores a copy in its [`Run`]. The copies are merged by taking the highest of each
+/// id, but only among the copies with the highest count of `lowerings`.
 #[derive(Clone, Copy, Debug, Default)]
 #[cfg_attr(test, derive(serde::Serialize))]
 pub(crate) struct StreamHead {
@@ -363,13 +372,15 @@ pub(crate) struct GroupDefinition {
     /// The group skips all entries up to this id, in every run. It is [`StreamId::MIN`] unless the
     /// group was set to an id beyond the stream's last id.
     pub(crate) floor: StreamId,
-    /// Only the group's marks with this generation count. Another side of a partition may still be
-    /// writing marks of an earlier generation.
+    /// The group uses only the read positions ([`GroupMark`]) that were written with this
+    /// generation. Another side of a partition may still be writing read positions for an earlier
+    /// definition of the group.
     pub(crate) generation: Generation,
     pub(crate) progress: GroupProgress,
 }
 
-/// A group's read position in one run.
+/// A group's read position in one *run*, the entries that one writer has added. It is called a
+/// *mark*.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct GroupMark {
     /// The group has delivered or skipped the run's entries up to this id.
@@ -387,7 +398,8 @@ impl GroupMark {
     }
 }
 
-/// A range of ids in which a run had no entry when a group's mark moved over the range.
+/// A range of ids that a consumer group has read past, while this node had no entry of the run (one
+/// writer's entries) in that range.
 ///
 /// Usually the entries were deleted. But they may also have been lost in an interrupted sync, and
 /// arrive later. The group then goes back and delivers them.
@@ -592,8 +604,9 @@ fn size_of_number(number: i64) -> usize {
     }
 }
 
-/// For each run that has entries, the range of ids in which those entries lie. The store updates
-/// this while the records of a stream change. Removals do not narrow a range.
+/// For each *run* of a stream (one writer's entries), the range of ids in which its stored entries
+/// lie. The store updates this while the records of a stream change. Removals do not narrow a
+/// range.
 ///
 /// The records of the runs cannot be relied on for this. An interrupted sync may bring entries
 /// without their run's record, and a delete during a sync may remove only that record.

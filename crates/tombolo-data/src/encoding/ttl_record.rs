@@ -18,7 +18,8 @@ use tombolo_core::{Dot, Millis, OriginalWrite, Store};
 /// time.
 const MAX_VERSION_LEAD_MS: u64 = 16;
 
-/// The expiry of a collection, and the end of earlier collections under its key.
+/// The value of a collection's TTL record: when the collection expires, and when an earlier
+/// collection under the same key expired.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct TtlRecord {
     /// Decides between concurrent TTL records: the derived order compares this field first, and the
@@ -143,9 +144,9 @@ impl TtlRecord {
     /// that are hidden now stay hidden, even if the new deadline is later.
     pub fn updated(self, now: Millis, deadline: Option<Millis>) -> TtlRecord {
         let deadline = deadline.unwrap_or(TtlRecord::NEVER);
-        // The new record must not rank below `self`, because another node may concurrently write
-        // `self` again. Of two records with equal versions the later deadline wins, so a shorter
-        // TTL needs a higher version.
+        // The new record must win against `self`, because another node may concurrently write
+        // `self` again. Of two records with equal versions, the later deadline wins. So a record
+        // that shortens the TTL needs a higher version.
         let least = self.version.0.saturating_add(u64::from(deadline < self.deadline));
         // The version may run ahead of the clock only a little, and must stay before the deadline.
         let is_near = least <= now.0.saturating_add(MAX_VERSION_LEAD_MS) && least < deadline.0;

@@ -1086,10 +1086,10 @@ impl<'a> Transaction<'a> {
         self.write_subkey(subkey, ChangeKind::Delete, &[], expired)
     }
 
-    /// Notes that a consumer group has had to forget `gaps` gaps in a stream. A *gap* is a range of
-    /// ids that the group has read past while the range had no entries. A group remembers only a
-    /// limited number of gaps. An entry that arrives late in a forgotten gap may never be
-    /// delivered, so the commit may raise an alarm.
+    /// Notes that a consumer group has lost track of `gaps` gaps in a stream. A *gap* is a range of
+    /// ids that the group has read past while entries were missing there. A group remembers only a
+    /// limited number of gaps, and searches only a part of a long one. An entry that arrives late
+    /// in a lost gap may never be delivered, so the commit may raise an alarm.
     pub(crate) fn note_lost_gaps(&mut self, gaps: u64) {
         if gaps > 0 && self.stage() {
             self.staged.iter_mut().for_each(|staged| staged.lost_gaps += gaps);

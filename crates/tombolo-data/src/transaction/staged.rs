@@ -50,9 +50,9 @@ pub(crate) struct Staged {
     pub(crate) is_protected: Option<Box<ProtectedRecords>>,
     /// Number of deletes that `is_protected` has stopped.
     pub(crate) skipped_deletes: usize,
-    /// How many gaps consumer groups have had to forget in this transaction. A *gap* is a range of
-    /// stream ids that a group has read past while the range had no entries. The group will not go
-    /// back for an entry that arrives late in a forgotten gap.
+    /// How many gaps consumer groups have lost track of in this transaction. A *gap* is a range of
+    /// stream ids that a group has read past while entries were missing there. The group may never
+    /// deliver an entry that arrives late in such a gap.
     pub(crate) lost_gaps: u64,
     /// The keyspace events that the transaction has reported, as encoded
     /// [announcements](crate::Announcement). `None` if the transaction does not collect them.

@@ -1,9 +1,11 @@
-//! Shows a bag as a table of sets, as the Redis commands need it.
+//! Presents a bag as a table of sets, as the Redis commands need it. A *bag* is a table with
+//! several values, called *objects*, under each key.
 //!
-//! In a bag, each object is a record with its own expiry and owner. In a table that hides records,
-//! an object has one *copy* for each owner that has added it. For example, if the leases A and B
-//! both add `ada` to `lobby`, the record has two entries, and `ada` stays until both are gone. A
-//! removal inside [`Transaction::with_lease`] removes only the copy of that lease.
+//! In a bag, each object is a record with its own expiry and owner. In a table with
+//! `owner_down=hide`, an object has one *copy* for each owner that has added it. For example, if
+//! the leases A and B both add `ada` to `lobby`, the record has two versions, and `ada` stays until
+//! both leases are gone. A removal inside [`Transaction::with_lease`] removes only the copy of that
+//! lease.
 //!
 //! An operation on one element reads its record. All other operations read a [`BagSnapshot`], the
 //! store's index of the objects. A transaction takes that snapshot when it first needs one, and
@@ -28,8 +30,9 @@ const INDEX_SEARCH: u64 = 2 * LOOKUP;
 /// Units of work for indexing one record again.
 const INDEX_UPDATE: u64 = 3 * WRITE;
 
-/// The snapshot is always kept while it lacks at most this many of the transaction's writes. Beyond
-/// that, the transaction may drop it, and take a new snapshot at its next read.
+/// A transaction keeps its snapshot of the bag's index as long as at most this many of its own
+/// writes are not applied to the snapshot yet. Beyond that, it may drop the snapshot, and take a
+/// new one at its next read.
 const MIN_NOTED_WRITES: usize = 1_024;
 
 /// One owner's copy of an object.
@@ -60,12 +63,13 @@ impl Transaction<'_> {
         self.records.objects().unwrap_or(BagFormat(None))
     }
 
-    /// Brings the snapshot of the index up to date with the transaction's writes. Afterwards
-    /// [`Transaction::snapshot`] returns it, unless the meter has halted: keys then look missing.
+    /// Takes a snapshot of the bag's index if there is none yet, and applies the transaction's own
+    /// writes to it. Afterwards [`Transaction::snapshot`] returns it. If the transaction has
+    /// reached its limit on work, there may be no snapshot, and all keys then look missing.
     fn update_snapshot(&mut self) {
         let records = self.records;
-        // The size of one key of a bag is not known cheaply, so raise the allowance by the size of
-        // the entire table.
+        // A long transaction's limit on work grows with the size of the keys that it reads. The
+        // size of one key of a bag is not known cheaply, so count the entire table instead.
         self.earn_once(&RESERVED_PREFIX, || (2 * records.keys(), 2 * records.bytes()));
         let bag = self.bag.take().or_else(|| self.take_snapshot());
         let Some(mut bag) = bag.filter(|_| self.charge(INDEX_SEARCH, 0).is_ok()) else { return };
@@ -88,7 +92,8 @@ impl Transaction<'_> {
         self.bag = Some(bag);
     }
 
-    /// Notes that the objects of the leases that were revoked since the last call have changed.
+    /// Adds to `bag.changed` the objects of each lease that the transaction has revoked since the
+    /// last call, so that the snapshot will drop that lease's copies.
     fn note_revoked_objects(&self, bag: &mut TransactionBag) -> TxResult {
         let TransactionBag { snapshot, changed, revocations } = bag;
         let leases = &self.revoked_leases()[*revocations..];
@@ -103,8 +108,8 @@ impl Transaction<'_> {
                 self.charge(LOOKUP, record.len()).is_ok()
             });
         }
-        // The snapshot knows only the owners of stored copies, so also revisit this transaction's
-        // writes.
+        // The snapshot knows the owners only of committed copies. This transaction may itself have
+        // added copies for the revoked leases, so mark all its writes as changed too.
         changed.extend(self.written_objects().map(<[u8]>::to_vec));
         self.charge(VISIT * self.written() as u64, 0)
     }
@@ -180,8 +185,9 @@ impl Transaction<'_> {
         copies
     }
 
-    /// Returns the changes that determine which copies `record` has, the newest first. The list
-    /// stops at the newest change that replaced all copies, because older changes do not matter.
+    /// Returns this transaction's changes of `record` that decide which owners have a copy of the
+    /// object, the newest first. The list stops at the newest change that replaced all copies,
+    /// because older changes do not matter.
     fn changes_of_copies(&self, record: &[u8]) -> Vec<&StagedChange> {
         let mut found = Vec::new();
         for change in self.changes().into_iter().flat_map(|changes| changes.of_record(record)) {
@@ -194,7 +200,8 @@ impl Transaction<'_> {
         found
     }
 
-    /// Returns true if `change` leaves a copy of the same object in place.
+    /// Returns true if `copy`, one owner's version of an object, is still there after `change` of
+    /// the same record.
     fn outlasts(&self, copy: &ObjectCopy, change: &StagedChange) -> bool {
         let writer = self.start.writer;
         match change.kind {
@@ -208,7 +215,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Charges for a pass over the stored copies of an object, of which each owner may have one.
+    /// Counts the work of looking at all stored versions of an object. Each owner that has added
+    /// the object may have one.
     fn charge_copies(&self, record: &[u8]) -> TxResult {
         let mut copies = 0;
         if self.start.rules.keeps_copies {
@@ -249,7 +257,7 @@ impl Transaction<'_> {
         all
     }
 
-    /// Returns true if the key of a bag has an object.
+    /// Returns true if the bag has `object` under `key`.
     pub(crate) fn has_object(&mut self, key: &[u8], object: &[u8]) -> TxResult<bool> {
         self.charge(LOOKUP, key.len() + object.len())?;
         let (record, value) = self.bag_format().record_of(key, object);
@@ -364,8 +372,8 @@ impl Transaction<'_> {
         self.update_snapshot();
         let mut prefix = Vec::new();
         composite::prefix(&mut prefix, key);
-        // The snapshot knows only the owners of stored copies, so also search this transaction's
-        // writes.
+        // The snapshot knows the owners only of committed copies, so also search the copies that
+        // this transaction has added.
         self.charge(self.written() as u64, key.len())?;
         let written = self.written_objects().filter(|record| record.starts_with(&prefix));
         let mut records: BTreeSet<_> = written.map(<[u8]>::to_vec).collect();

@@ -114,15 +114,17 @@ impl Transaction<'_> {
         Ok(result.into())
     }
 
-    /// Returns true if a float increment must stay an increment, even if readers then see a
-    /// slightly different last digit than in Redis. That is the case while another leader may
-    /// exist: if both leaders set the number instead, the increments of one would be lost.
+    /// Returns true if another leader may exist, for example during a partition. A float increment
+    /// must then be written as an increment, even if readers see a slightly different last digit
+    /// than in Redis. If both leaders set the exact number instead, the increments of one would be
+    /// lost.
     pub(crate) fn may_be_inexact(&self) -> bool {
         !self.start.leads_all
     }
 
-    /// Returns true if a float increment can stay an increment, and the key need not be set.
-    /// `digits` is what readers see, and `result` is what Redis would store.
+    /// Returns true if the result of a float increment is acceptable, so that the key need not be
+    /// overwritten with the exact number. `digits` is what readers get by adding the shards, and
+    /// `result` is what Redis would store.
     pub(crate) fn is_near_enough(&self, digits: &[u8], result: &str) -> bool {
         digits == result.as_bytes()
             || self.may_be_inexact() && float_plus(Some(digits), 0.0.into()).is_ok()
@@ -183,10 +185,10 @@ impl Transaction<'_> {
         self.misses += u64::from(base.is_none() && !has_shards);
         let covered = ttl_record.and_then(TtlRecord::expires).filter(|at| now < *at);
         let deadline = base.unwrap_or(covered.filter(|_| has_shards));
-        // Shards expire by the key's TTL record, so that record must match the expiry of the
-        // string. And the first shard needs a fresh TTL record if an earlier collection has left
-        // one. Otherwise it would expire with that collection, whose TTL another node may have
-        // extended.
+        // Write the key's TTL record in two cases. Shards expire by that record, so it must match
+        // the expiry of the string. And if an earlier collection has left a TTL record, the first
+        // shard needs a fresh one. Otherwise the shard would expire with that collection, whose TTL
+        // another node may have extended.
         if covered != deadline || !has_shards && ttl_record.is_some() {
             self.put_ttl_record(key, ttl_record, deadline)?;
         }
@@ -196,9 +198,9 @@ impl Transaction<'_> {
         Ok(IncrementResult { result, shown: Some(shown), expires })
     }
 
-    /// Writes `increment` to this writer's shard, or to a new shard if the writer has none.
-    /// `number` is the shard's key without the shard id. `position` is that of the hash field, or
-    /// 0.
+    /// Writes `increment` to this process's counter shard, or to a new shard if the process has
+    /// none. `number` identifies the counter, hash field or score: it is the shard's key without
+    /// the shard id. `position` is the hash field's place in the order of insertion, or 0.
     #[inline]
     pub(crate) fn put_increment(
         &mut self,

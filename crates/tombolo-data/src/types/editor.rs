@@ -2,11 +2,15 @@
 //! `hash.rs`, build on this module.
 //!
 //! One change of an element can take several records. For example, `HSET h f 1` after
-//! `HINCRBY h f 5` writes the field and resets its counter shard. If `h` had expired, it first
-//! writes a new TTL record. [`Editor`] knows these rules, so that each type only names the element.
+//! `HINCRBY h f 5` writes the field, and cancels the increment in the field's counter shard. If `h`
+//! had expired, it first writes a new TTL record. [`Editor`] knows these rules, so that each type
+//! only names the element.
 //!
-//! The editor works on an open key, and so sees each edit at once. That is the table's own key in a
-//! direct transaction, and a clone in a staged one.
+//! The editor sees each of its edits at once. A direct transaction edits the table's own
+//! collection, and a staged one edits a private clone.
+//!
+//! An element's *position* is a number that keeps a small hash or set in the order of insertion.
+//! Its *rank* is its index in the collection, from 0.
 
 use super::Elements;
 use super::counter::Increment;
@@ -22,14 +26,15 @@ use tombolo_core::Millis;
 /// to sets with a member that is not an integer.
 const MAX_ORDERED_TEXTS: usize = 128;
 
-/// A collection that a transaction has opened for changes. `last_read` caches facts about it, and
-/// `state` says whether writes have outdated them.
+/// Changes the elements of one collection, within a transaction. `last_read` caches a summary of
+/// the collection, and `state` says whether writes have made that summary outdated.
 pub(crate) struct Editor<'t, 'a> {
     pub(crate) transaction: &'t mut Transaction<'a>,
     pub(crate) key: &'t [u8],
     of: CollectionType,
     last_read: CollectionSummary,
-    /// The highest position of an element, once it was needed.
+    /// The highest position among the elements, once it was needed. A new element of a small hash
+    /// or set gets the next position, which keeps the order of insertion.
     last_position: Option<u64>,
     state: EditorState,
 }
@@ -42,7 +47,8 @@ struct CollectionSummary {
     /// The TTL record that an earlier collection has left, if the key has no elements now. The
     /// first write of an element replaces that record, and clears this field.
     earlier_ttl_record: Option<TtlRecord>,
-    /// False if there are no shards that a write would have to remove.
+    /// False if it is certain that no element has counter shards, so that a write need not look for
+    /// increments to cancel.
     may_have_shards: bool,
 }
 
@@ -80,7 +86,7 @@ pub(crate) fn charge_visit<'m>(
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum EditorState {
-    /// Nothing was written since the last read, so the facts are current.
+    /// Nothing was written since the last read, so the cached [`CollectionSummary`] is current.
     Read,
     /// Elements were put or removed, so the count of elements is outdated.
     Written,
@@ -113,12 +119,13 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(editor)
     }
 
-    /// Opens the key, and reads its facts.
+    /// Reads the collection, checks its type, and caches its summary in `last_read`.
     fn read(&mut self) -> TxResult {
         let Editor { key, of, .. } = *self;
         self.transaction.charge_lookup(key)?;
         if !self.transaction.is_direct() {
-            // The facts must be those of the clone, and not of an earlier state of the table.
+            // A staged transaction edits a clone of the collection. Make the clone first, so that
+            // the summary describes the clone, and not an earlier state of the table.
             self.transaction.open_collection(key);
         }
         self.last_read = self.transaction.read_key(key, |string, found, _| {
@@ -128,7 +135,8 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(())
     }
 
-    /// Reads the facts again if they are at least as outdated as `state`.
+    /// Refreshes the cached summary if `self.state` is `state` or a later variant of
+    /// [`EditorState`].
     #[inline]
     fn read_if(&mut self, state: EditorState) -> TxResult {
         if self.state >= state { self.read() } else { Ok(()) }
@@ -143,7 +151,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         (found.filter(|found| found.of() == Some(of)), meter)
     }
 
-    /// Does [`Editor::found`], after refreshing the facts if anything was written.
+    /// Does [`Editor::found`], after refreshing the cached summary if anything was written.
     #[inline]
     pub(crate) fn current(&mut self) -> TxResult<(Option<&dyn Collection>, Option<&Meter>)> {
         self.read_if(EditorState::Written)?;
@@ -217,8 +225,9 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(self.last_read.ranks)
     }
 
-    /// Returns the [position](CollectionType::has_positions) for a new element. In a collection
-    /// that is too large for Redis to keep in order, that is 0.
+    /// Returns the [position](CollectionType::has_positions) for a new element: the number that
+    /// makes a small hash or set list the element last. Returns 0 in a collection so large that
+    /// Redis would not keep the order of insertion either.
     fn next_position(&mut self, name: &[u8]) -> u64 {
         let of = self.of;
         let ordered =
@@ -238,7 +247,8 @@ impl<'t, 'a> Editor<'t, 'a> {
         *self.last_position.insert(last)
     }
 
-    /// Writes an element of a hash or a set, which keeps its position. Returns true if it is new.
+    /// Writes an element of a hash or a set. An element that exists already keeps its place in the
+    /// order of insertion. Returns true if the element is new.
     pub(crate) fn insert(
         &mut self,
         name: &[u8],
@@ -287,7 +297,7 @@ impl<'t, 'a> Editor<'t, 'a> {
         Ok(was_there)
     }
 
-    /// Removes an element that the last read has shown.
+    /// Removes an element without looking it up. The caller has just read the element.
     pub(crate) fn remove_known(&mut self, name: &[u8]) -> TxResult {
         self.reset_shards(name)?;
         self.state = self.state.max(EditorState::Written);
@@ -326,8 +336,10 @@ impl<'t, 'a> Editor<'t, 'a> {
         self.replace_old_ttl()?;
         self.state = EditorState::Stale;
         match known {
-            // Only a visible field can have lapsed records, and only a missing field can have
-            // remnants.
+            // Concurrent writes may have left a hash field with some expired and some unexpired
+            // records. If the field is visible, its expired records must go on counting
+            // (`keep_lapsed`). If it is missing, its unexpired records must not count towards the
+            // new value (`remove_remnants`).
             Some(_) if of == CollectionType::Hash => self.keep_lapsed(name, expires.flatten())?,
             Some(_) => {}
             None => self.remove_remnants(name)?,
@@ -348,8 +360,9 @@ impl<'t, 'a> Editor<'t, 'a> {
     /// are not merged into the value, so that concurrent increments still add up.
     pub(crate) fn expire(&mut self, name: &[u8], expires: Option<Millis>) -> TxResult {
         self.read_if(EditorState::Written)?;
-        // An element may consist of shards alone. A stored value under its name is then left from
-        // an earlier collection, and must not be updated.
+        // An element that was only ever incremented consists of counter shards alone. A stored
+        // value under its name is then left over from an expired collection, and must not get the
+        // new expiry.
         let Some(has_base) = self.found().0.map(|found| found.base(name).is_some()) else {
             return Ok(());
         };
@@ -378,8 +391,10 @@ impl<'t, 'a> Editor<'t, 'a> {
         }
     }
 
-    /// Removes the [remnants](Collection::remnants) of an expired hash field, so that they do not
-    /// count towards its new value.
+    /// Before an expired hash field is written anew, removes those of its records that have not
+    /// expired themselves (its [remnants](Collection::remnants)). For example, a concurrent
+    /// `HINCRBY` may have left a counter shard without an expiry, which would be added to the new
+    /// value.
     #[inline]
     fn remove_remnants(&mut self, name: &[u8]) -> TxResult {
         if !self.last_read.may_have_shards || self.of != CollectionType::Hash {
@@ -418,8 +433,10 @@ impl<'t, 'a> Editor<'t, 'a> {
         shards
     }
 
-    /// Gives the [lapsed](Collection::lapsed) records of a visible field the expiry `expires`.
-    /// Otherwise they would stop counting after this write, and the field's value would jump.
+    /// Gives the expiry `expires` to the [lapsed](Collection::lapsed) records of a hash field.
+    /// These records have expired, but still count towards the field's value, because a concurrent
+    /// write has kept the field alive. Without a new expiry they would stop counting after this
+    /// write, and the value would jump.
     fn keep_lapsed(&mut self, name: &[u8], expires: Option<Millis>) -> TxResult {
         let key = self.key;
         let TransactionContext { now, is_proposal, .. } = self.transaction.start;
@@ -427,8 +444,9 @@ impl<'t, 'a> Editor<'t, 'a> {
         for record in lapsed.unwrap_or_default() {
             let entry = record.entry();
             let owner = entry.owner();
-            // A proposal sends a TTL update without its value, and the leader cannot read the value
-            // of an expired record. So a proposal puts the value instead.
+            // A proposal (a transaction that is sent to the leader) encodes a TTL update without
+            // its value, and the leader cannot read the value of an expired record. So a proposal
+            // puts the value instead.
             let kind = match is_proposal {
                 true => ChangeKind::Put(Some(owner)),
                 false => ChangeKind::UpdateTtl(owner, entry.original()),

@@ -14,7 +14,8 @@ use std::time::SystemTime;
 
 /// A hash that a transaction changes; from [`Transaction::hash_mut`].
 ///
-/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+/// Each method sees the effects of the earlier calls, and can fail with the errors of any write of
+/// a [`Transaction`].
 pub struct HashMut<'t, 'a>(Editor<'t, 'a>);
 
 impl<'a> Transaction<'a> {

@@ -12,8 +12,13 @@
 //!   a read, this does not count as a use of the key, sees no write of the transaction, and is not
 //!   validated.
 //!
-//! The last two kinds read the store as other readers do. So they first stage a direct transaction,
-//! which would otherwise wait for its own commit.
+//! The last two kinds read the store as other readers do, and readers wait for the keys that a
+//! direct transaction has edited. So these operations first turn a direct transaction into a staged
+//! one, or it would wait for its own commit.
+//!
+//! A *conflict function* is a conflict policy that is written by the application. It may decide
+//! that a key with siblings counts as deleted. The siblings then stay in the store until that
+//! decision is written.
 
 use super::editor::Editor;
 use super::{Elements, Value};
@@ -49,8 +54,8 @@ const MAX_EXACT_COUNT: usize = 4 * SCAN_STEP_KEYS;
 /// garbage, and the store's counter is used then.
 const MAX_COUNTING_STEPS: usize = 8;
 
-/// Units of work for a scan step that ended early, because it had skipped the maximum number of
-/// hidden records.
+/// The work that is charged for a scan step that ended early. The store ends a step once it has
+/// skipped a maximum number of records that readers do not see, such as those of ended leases.
 const HIDDEN_STEP_UNITS: u64 = 4_096 * VISIT;
 
 /// The number of random draws before `RANDOMKEY` falls back to a scan. A draw may hit an expired
@@ -62,8 +67,8 @@ const MAX_RANDOM_DRAWS: usize = 16;
 enum ScanView {
     /// The keys that exist for readers.
     Shown,
-    /// Also the keys that a conflict function has deleted, but whose siblings are still stored,
-    /// and those of the leases that the transaction has revoked.
+    /// Also the keys that are still stored, but missing for readers. Either the table's conflict
+    /// function resolves their siblings by a delete, or this transaction has revoked their lease.
     Stored,
 }
 
@@ -103,8 +108,8 @@ impl<'a> Transaction<'a> {
     /// Deletes a key, whatever it holds. Returns what [`Transaction::exists`] would have returned.
     /// Costs one write for each element of a small collection, and one in all for a large one.
     ///
-    /// The siblings of a key that the conflict function has deleted are removed too, although the
-    /// result is false.
+    /// If the key has siblings, and the table's conflict function resolves them by a delete,
+    /// readers see no key, and the result is false. The siblings are removed nevertheless.
     ///
     /// # Errors
     ///
@@ -115,8 +120,9 @@ impl<'a> Transaction<'a> {
         }
         let was_unresolved = self.is_unresolved;
         let existed = self.exists(key);
-        // If the conflict function was called and has failed, the delete must still work. If this
-        // transaction may not call the function, it stays unresolved, and the caller runs it again
+        // The conflict function was needed only for the return value. If it was called and has
+        // failed, the delete must still work, so clear the failure. If this transaction may not
+        // call the function, `is_unresolved` stays set. The caller then runs the transaction again
         // in a context that allows the call.
         if self.may_call_function() {
             self.is_unresolved = was_unresolved;
@@ -125,8 +131,8 @@ impl<'a> Transaction<'a> {
     }
 
     /// Does [`Transaction::delete`], but never calls the table's conflict function. Returns true if
-    /// anything was stored, even siblings that the function deletes. Use it if no client sees the
-    /// result.
+    /// anything was stored, even if the conflict function would have shown the key as missing. Use
+    /// it if no client sees the result.
     ///
     /// # Errors
     ///
@@ -169,9 +175,9 @@ impl<'a> Transaction<'a> {
 
     /// Removes the elements and shards that a new string under `key` replaces.
     ///
-    /// `lasts` is true if the string has no expiry. A counter's pending deadline is then cleared
-    /// too. Otherwise concurrent increments, which are added to the new string, would expire at
-    /// that deadline.
+    /// `lasts` is true if the string has no expiry. If the key was a counter with a TTL, the
+    /// deadline in its TTL record is then cleared too. Otherwise concurrent increments, which are
+    /// added to the new string, would expire at that deadline.
     #[inline]
     pub(crate) fn remove_replaced_collection(&mut self, key: &[u8], lasts: bool) -> TxResult {
         let now = self.start.now;
@@ -183,8 +189,9 @@ impl<'a> Transaction<'a> {
         if of.is_some() {
             self.remove_elements(key)?;
         }
-        // In a clean-up (see `Transaction::protect`), the new string loses against a concurrent
-        // write, but a new TTL record would not. So a clean-up leaves the TTL record alone.
+        // A clean-up after a node that was down must lose against that node's concurrent writes
+        // (see `Transaction::protect`). The new string does, but a new TTL record would not. So a
+        // clean-up leaves the TTL record alone.
         if lasts && may_expire && !self.is_protecting() {
             self.put_ttl_record(key, ttl_record, None)?;
         }
@@ -235,8 +242,8 @@ impl<'a> Transaction<'a> {
         )
     }
 
-    /// Returns the records of the elements and increments under `key` whose last change has a
-    /// value.
+    /// Returns the record keys of the elements and counter shards under `key` that this transaction
+    /// has written, and has not removed again.
     fn staged_elements(&self, key: &[u8]) -> TxResult<Vec<Vec<u8>>> {
         let changes = self.changes().ok_or(TransactionError::ReadOnly)?;
         let mut records = Vec::new();
@@ -251,12 +258,13 @@ impl<'a> Transaction<'a> {
         Ok(records)
     }
 
-    /// Removes the record `subkey`, whose present version is `entry`. A counter shard that another
-    /// process may be writing gets a reset instead of a delete, so that exactly the concurrent
-    /// increments survive.
+    /// Removes the record `subkey`, whose present version is `entry`.
+    ///
+    /// A counter shard that another process may be incrementing is not deleted. It gets a *reset*:
+    /// a version that cancels the total seen so far. So exactly the concurrent increments survive.
     pub(crate) fn remove_subkey(&mut self, subkey: Subkey<'_>, entry: EntryRef<'_>) -> TxResult {
-        // A frozen shard needs a reset too. Another node may be compacting into it, and a plain
-        // delete would not cancel that.
+        // A frozen shard, whose writer has ended, needs a reset too. Another node may be adding the
+        // totals of other shards to it, and a plain delete would not cancel that write.
         let is_shared = subkey.role.is_shard()
             && (CounterShard::needs_reset(self.start.writer, subkey.name, entry)
                 || entry.value.is_some_and(CounterShard::is_frozen));
@@ -367,8 +375,9 @@ impl<'a> Transaction<'a> {
         record: &[u8],
         expires: Option<Millis>,
     ) -> Result<(), TransactionError> {
-        // A proposal sends a TTL update without its value, and the leader may lack the conflict
-        // function that yields the value. So a proposal puts the value of a key in conflict.
+        // A proposal (a transaction that is sent to the leader) encodes a TTL update without its
+        // value. But if the key has siblings, the leader may lack the conflict function that yields
+        // the value. So a proposal puts the value in that case.
         let is_put = self.start.is_proposal && self.conflict(record).is_some();
         let copy = |entry: EntryRef<'_>| {
             let owner = entry.owner();
@@ -417,15 +426,17 @@ impl<'a> Transaction<'a> {
         if !needs_function && self.revoked_leases().is_empty() {
             return self.scan_stored(cursor, count, visit);
         }
-        // If the scan needs the conflict function but may not call it, mark the transaction as
-        // unresolved. The caller then runs it again in a context that allows the call.
+        // If the scan needs the conflict function but may not call it, set `is_unresolved`, which
+        // prevents the commit. The caller then runs the transaction again in a context that allows
+        // the call.
         self.is_unresolved |= needs_function && !self.may_call_function() && self.staged.is_some();
         self.scan_view(ScanView::Shown, cursor, count, visit)
     }
 
-    /// Does [`Transaction::scan`], but also passes the keys that a conflict function has deleted
-    /// and whose siblings are still stored. Use it to find keys to delete. Siblings that outlived a
-    /// flush would return if the table got another function.
+    /// Does [`Transaction::scan`], but also passes the keys whose siblings are still stored,
+    /// although the table's conflict function shows them as deleted. Use it to find keys to delete.
+    /// If `FLUSHDB` left such siblings, they would reappear once the table got another conflict
+    /// function.
     pub fn scan_stored(&mut self, cursor: u64, count: usize, visit: impl FnMut(&[u8])) -> u64 {
         self.scan_view(ScanView::Stored, cursor, count, visit)
     }
@@ -457,7 +468,8 @@ impl<'a> Transaction<'a> {
         self.scan_from(view, cursor, count, &mut visit)
     }
 
-    /// Raises the allowance for a walk over all keys.
+    /// In a long transaction, raises the limit on work in proportion to the size of the entire
+    /// table, so that a walk over all keys can finish.
     fn earn_for_table(&mut self) {
         let records = self.records;
         // `earn_once` raises the allowance once for each key. No user's key is the reserved prefix,
@@ -577,9 +589,11 @@ impl<'a> Transaction<'a> {
         index.applied_to(counted)
     }
 
-    /// Does [`Transaction::keys`], but never counts a key that is hidden with its owner or lease,
-    /// or that a conflict function has deleted. This takes time in proportion to the size of the
-    /// table while a function may have deleted keys, for a moment after a lease with many keys has
+    /// Does [`Transaction::keys`], but never counts a key whose owner is down, whose lease has
+    /// ended, or that the table's conflict function shows as deleted.
+    ///
+    /// This is usually as fast as `keys`. But it must scan the entire table in three cases: while
+    /// the conflict function may have deleted keys, for a moment after a lease with many keys has
     /// ended, and after this transaction has revoked a lease.
     pub fn shown_keys(&mut self) -> usize {
         let is_counted = self.records.hidden_keys().is_some()
@@ -593,7 +607,8 @@ impl<'a> Transaction<'a> {
         keys
     }
 
-    /// Returns the number of keys of a transaction that has no writes.
+    /// Returns the number of keys in the table, ignoring any writes of a transaction. A small table
+    /// is counted exactly, by a scan.
     fn count_stored(&mut self) -> usize {
         // A table that takes no collections can still store some, written on the other side of a
         // partition while the table was altered. Readers do not see those collections.
@@ -694,8 +709,8 @@ impl<'a> Transaction<'a> {
     }
 }
 
-/// Returns true if the key is a counter, or has no elements, and its TTL record has a future
-/// deadline. Concurrent increments would expire at that deadline.
+/// Returns true if the key's TTL record has a future deadline, and the key is a counter or has no
+/// elements. Increments that another node makes concurrently would expire at that deadline.
 fn may_expire_shards(found: &dyn Collection, now: Millis) -> bool {
     let deadline = found.ttl_record().and_then(TtlRecord::expires);
     found.of().is_none_or(|of| of == CollectionType::Counter) && deadline.is_some_and(|at| now < at)

@@ -5,10 +5,10 @@
 //! takes a lease of 10 s, and adds `ada` to the bag `lobby` inside [`Transaction::with_lease`]. If
 //! the server crashes, all nodes hide `ada` within 10 s.
 //!
-//! A lease is two records. The *grant* is written once, and the *term* is rewritten by each
-//! renewal. So every operation here is an ordinary write of a transaction. The core derives from
-//! those records which leases are live, and hides the records of all others. A timeout is no write:
-//! each node frees its own copy, driven by
+//! A lease is two records. The *grant* says that the lease exists, and is written once. The *term*
+//! says when the lease ends, and is rewritten by each renewal. So every operation here is an
+//! ordinary write of a transaction. The core derives from those records which leases are live, and
+//! hides the records of all others. A timeout is no write: each node frees its own copy, driven by
 //! [`Writer::collect_garbage`](crate::Writer::collect_garbage).
 
 use crate::error::{TransactionError, TxResult};
@@ -22,11 +22,12 @@ use tombolo_core::{ClientLease, EntryRef, Incarnation, LeaseId, VisibleOwners};
 /// to take a lease, so this bounds the memory that such a user can fill.
 const MAX_LEASES_PER_USER: usize = 100_000;
 
-/// Units of work for the commit of a grant, besides its writes: it publishes the lease to readers.
+/// The work that a new lease is charged besides its writes, in the units of the meter. Its commit
+/// must also update the set of live leases that readers use.
 const GRANT: u64 = WRITE;
 
-/// Units of work for the commit of a revocation, which also publishes the events of the lease's
-/// first 16 keys.
+/// The work that revoking a lease is charged besides its writes, in the units of the meter. Its
+/// commit also notifies watchers of the lease's first 16 keys.
 const REVOCATION: u64 = GRANT + 16 * WRITE;
 
 impl Transaction<'_> {
@@ -85,7 +86,7 @@ impl Transaction<'_> {
         Ok(Duration::from_millis(lease.duration))
     }
 
-    /// Returns the time that is left of a lease's term.
+    /// Returns the time until a lease ends, unless it is renewed.
     ///
     /// # Errors
     ///
@@ -120,7 +121,8 @@ impl Transaction<'_> {
         self.lease(id).map_or(Ok(false), |_| self.end_lease(id).map(|()| true))
     }
 
-    /// Calls `write`, whose new strings and objects belong to a lease.
+    /// Calls `write`, and makes the lease `id` the owner of all strings and bag values that `write`
+    /// puts. They disappear when the lease ends.
     ///
     /// # Errors
     ///
@@ -169,14 +171,15 @@ impl Transaction<'_> {
         id.records().iter().try_for_each(|record| self.keep_lease(id, record, None))
     }
 
-    /// Writes the grant or the term of a lease, or deletes it if `value` is `None`. The table's
-    /// default TTL does not apply to these records.
+    /// Writes one of the two records that store a lease's state, its grant or its term. Deletes the
+    /// record if `value` is `None`. The table's default TTL does not apply to these records.
     fn keep_lease(&mut self, id: LeaseId, record: &[u8], value: Option<&[u8]>) -> TxResult {
         let kind = value.map_or(ChangeKind::Delete, |_| ChangeKind::Put(Some(id.keeper())));
         self.write_of_lease(record, kind, value.unwrap_or_default())
     }
 
-    /// Writes a record of a lease, which [`Transaction::write`] refuses.
+    /// Writes or deletes one of the internal records that store a lease's state.
+    /// [`Transaction::write`] refuses these records, so that clients cannot forge them.
     pub(crate) fn write_of_lease(
         &mut self,
         record: &[u8],

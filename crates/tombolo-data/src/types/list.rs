@@ -15,19 +15,20 @@ use crate::transaction::Transaction;
 /// An end of a list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum End {
-    /// The end with the rank 0.
+    /// The head: the end with the index 0.
     Left,
-    /// The other end.
+    /// The tail.
     Right,
 }
 
 /// A list that a transaction changes; from [`Transaction::list_mut`].
 ///
-/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+/// Each method sees the effects of the earlier calls, and can fail with the errors of any write of
+/// a [`Transaction`].
 pub struct ListMut<'t, 'a>(Editor<'t, 'a>);
 
-/// The right end of a list; from [`Transaction::list_appender`]. Unlike [`ListMut::push`], this
-/// does not read the list again for each call.
+/// Pushes many elements on the right of a list; from [`Transaction::list_appender`]. Unlike
+/// [`ListMut::push`], this does not read the list again for each call.
 pub struct ListAppender<'t, 'a> {
     editor: Editor<'t, 'a>,
     /// The name of the last element.
@@ -123,7 +124,8 @@ impl ListMut<'_, '_> {
     pub fn insert(&mut self, rank: usize, value: &[u8]) -> TxResult {
         let list = self.elements()?;
         let rank = rank.min(list.len());
-        // The new element is named after its predecessor. At the head there is none.
+        // The name of an inserted element is derived from the name of the element before it. At the
+        // head there is no such element, so push on the left instead.
         let Some(previous) = rank.checked_sub(1) else {
             drop(list);
             return self.push(End::Left, [value].into_iter()).map(drop);

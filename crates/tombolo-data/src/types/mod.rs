@@ -13,6 +13,10 @@
 //!
 //! The garbage collector later deletes the hidden elements. `docs/reference/data-types.md` has all
 //! merge rules.
+//!
+//! Reads are *charged* to the transaction's [`Meter`], which counts work, and *halts* the
+//! transaction at a limit, its *allowance*. An element's *rank* is its index in its collection,
+//! from 0.
 
 pub(crate) mod bag;
 pub(crate) mod counter;
@@ -107,8 +111,9 @@ impl Value<'_> {
         }
     }
 
-    /// Charges `meter` for reading the value, or attaches `meter` to the value's elements. A string
-    /// becomes [`Value::Missing`] if the meter has halted.
+    /// Counts reading the value as work on `meter`. A string is counted now, with `used(length)`
+    /// bytes, and becomes [`Value::Missing`] if that exceeds the limit on work. A collection gets a
+    /// clone of `meter`, so that each element is counted when it is read.
     #[inline(always)]
     fn charged_to(mut self, meter: Option<&Meter>, used: impl FnOnce(usize) -> usize) -> Self {
         let Some(meter) = meter else { return self };
@@ -212,8 +217,9 @@ fn show_counter<R>(
 }
 
 impl Transaction<'_> {
-    /// Calls `inspect` with the value of `key`. The meter is not charged for the bytes of a string,
-    /// so `inspect` must not read them all.
+    /// Calls `inspect` with the value of `key`. The bytes of a string do not count towards the
+    /// transaction's limit on work, so `inspect` must not read them all. Use
+    /// [`Transaction::entire_value`] for that.
     #[inline]
     pub fn value<R>(&mut self, key: &[u8], inspect: impl FnOnce(Value<'_>) -> R) -> R {
         self.value_charged(key, |_| 0, inspect)
@@ -254,8 +260,8 @@ impl Transaction<'_> {
         )
     }
 
-    /// Calls `inspect` as [`Transaction::read_key`] does, and counts a hit or a miss. `inspect`
-    /// returns true beside its result if the key is missing.
+    /// Calls `inspect` as [`Transaction::read_key`] does, and counts a hit or a miss for the
+    /// statistics. `inspect` returns a pair: true if the key is missing, and its actual result.
     #[inline(always)]
     fn read_content<R>(
         &mut self,
@@ -290,9 +296,9 @@ impl Transaction<'_> {
         result
     }
 
-    /// Returns true if a read is a plain lookup in the store: there are no own writes to see, no
-    /// read to validate, no conflict function to call, and no allowance to raise. That is the usual
-    /// case for a read-only Redis command.
+    /// Returns true if a read is a plain lookup in the store, as is usual for a read-only Redis
+    /// command. That requires a transaction that cannot write, does not note its reads for
+    /// validation, and is not a long one, in a table without a conflict function.
     #[inline]
     fn only_reads_store(&self) -> bool {
         self.start.memory_limit.is_none()
@@ -354,7 +360,8 @@ impl Transaction<'_> {
         result.ok_or(TransactionError::WrongType)
     }
 
-    /// Raises a proportional allowance for what `key` holds.
+    /// In a long transaction, raises the limit on work in proportion to the size of `key`. `found`
+    /// is the key's collection, if it has one. Does nothing in other transactions.
     #[inline]
     pub(crate) fn earn_for(&mut self, key: &[u8], found: Option<&dyn Collection>) {
         if !self.meter.as_ref().is_some_and(Meter::is_proportional) || !self.stage() {
@@ -501,8 +508,9 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Elements<C, M> {
         self.found.as_ref().map_or(0, |found| found.count() - found.expired(self.now))
     }
 
-    /// Returns the end of the range of ranks. Unlike [`Elements::len`], this includes hash fields
-    /// that have expired, but are not removed yet.
+    /// Returns the number of stored elements, so that the valid indexes (*ranks*) are `0..ranks()`.
+    /// Unlike [`Elements::len`], this includes hash fields that have expired, but are not removed
+    /// yet.
     #[inline]
     pub fn ranks(&self) -> usize {
         self.found.as_ref().map_or(0, |found| found.count())
@@ -530,13 +538,16 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Elements<C, M> {
         self.visit(found.filter(|element| self.shows(element))?)
     }
 
-    /// Charges work. Returns false if the meter has halted.
+    /// Counts work on the transaction's meter. Returns false if the transaction has reached its
+    /// limit, and must stop.
     #[inline]
     fn charge(&self, units: u64, bytes: usize) -> bool {
         self.meter.as_ref().is_none_or(|meter| meter.borrow().take(units, bytes))
     }
 
-    /// Charges for a stored element, and returns it for a caller. `None` if the meter has halted.
+    /// Counts the reading of `element` as work, and returns the element ready for a user: with the
+    /// clock offset that converts its expiry. `None` if the transaction has reached its limit on
+    /// work.
     #[inline(always)]
     fn visit<'m>(&self, element: Element<'m>) -> Option<Element<'m>> {
         let goes_on = self.charge(VISIT, element.name().len() + element.value().len());
@@ -559,18 +570,19 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Elements<C, M> {
         self.found.as_ref().map_or(0, |found| found.count_before(score, name))
     }
 
-    /// See [`Collection::count_below`].
+    /// Returns the number of a stream's records whose names sort before `name`.
     pub(crate) fn count_below(&self, name: &[u8]) -> usize {
         self.charge(LOOKUP, 0);
         self.found.as_ref().map_or(0, |found| found.count_below(name))
     }
 
-    /// See [`Collection::extents`].
+    /// For a stream, returns the range of ids of each writer's entries. See
+    /// [`Collection::extents`].
     pub(crate) fn extents(&self) -> Cow<'_, RunExtents> {
         self.found.as_ref().map(|found| found.extents()).unwrap_or_default()
     }
 
-    /// See [`Collection::indexed_by`].
+    /// For a stream, finds the pending entries of one consumer. See [`Collection::indexed_by`].
     pub(crate) fn indexed_by<'m>(
         &'m self,
         number: u64,
@@ -582,8 +594,9 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Elements<C, M> {
         (count.unwrap_or(0), all.into_iter().flatten().map_while(|element| self.visit(element)))
     }
 
-    /// The elements with these ranks, in the order in which Redis lists them. Ranks count expired
-    /// fields: see [`Elements::shows`].
+    /// The elements with these indexes (*ranks*), in the order in which Redis lists them. Hash
+    /// fields that have expired but are not removed yet have ranks too, and are included. Filter
+    /// them with [`Elements::shows`].
     ///
     /// A small hash or set is in the order in which its elements were first written, except that a
     /// set of integers is ascending. A large one is in an arbitrary order, the same on every node.
@@ -598,7 +611,8 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Elements<C, M> {
         })
     }
 
-    /// The elements with these ranks, in the order of their positions.
+    /// For a small hash or set, returns the elements with these indexes in the order of insertion,
+    /// which each element's `position` records.
     fn sorted(&self, ranks: Range<usize>) -> Vec<Element<'_>> {
         let mut sorted = Vec::with_capacity(self.ranks());
         sorted.extend(self.indexed(0..MAX_ORDERED_ELEMENTS));
@@ -630,7 +644,8 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Elements<C, M> {
         self.visit(self.found.as_ref()?.nth(rank)?)
     }
 
-    /// The elements with these ranks in the store's index.
+    /// The elements with these indexes in the store's own order. For a small hash or set, that
+    /// differs from the order of insertion that [`Elements::range`] gives.
     fn indexed(&self, ranks: Range<usize>) -> impl Iterator<Item = Element<'_>> + use<'_, C, M> {
         let mut all = self.found.as_ref().map(|found| found.range(ranks));
         iter::from_fn(move || self.visit(all.as_mut()?.next()?))

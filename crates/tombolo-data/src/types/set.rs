@@ -3,7 +3,8 @@
 //! For example, node A runs `SREM s m` while node B runs `SADD s m`. A's delete removes only the
 //! version that A had seen, so `m` is in the merged set.
 //!
-//! In a bag table the same methods work on the objects of a key (`bag.rs`).
+//! In a bag table, which has several values under each key, the same methods work on those values
+//! (`bag.rs`).
 
 use super::editor::Editor;
 use crate::encoding::CollectionType;
@@ -12,12 +13,13 @@ use crate::transaction::Transaction;
 
 /// A set that a transaction changes; from [`Transaction::set_mut`].
 ///
-/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+/// Each method sees the effects of the earlier calls, and can fail with the errors of any write of
+/// a [`Transaction`].
 pub struct SetMut<'t, 'a>(Open<'t, 'a>);
 
 enum Open<'t, 'a> {
     Collection(Editor<'t, 'a>),
-    /// The key of a bag.
+    /// A key of a bag table, whose values are treated as the members of a set.
     Objects(&'t mut Transaction<'a>, &'t [u8]),
 }
 

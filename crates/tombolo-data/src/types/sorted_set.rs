@@ -13,7 +13,8 @@ use crate::transaction::Transaction;
 
 /// A sorted set that a transaction changes; from [`Transaction::sorted_set_mut`].
 ///
-/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+/// Each method sees the effects of the earlier calls, and can fail with the errors of any write of
+/// a [`Transaction`].
 pub struct SortedSetMut<'t, 'a>(Editor<'t, 'a>);
 
 impl<'a> Transaction<'a> {

@@ -102,8 +102,9 @@ impl Transaction<'_> {
     /// its length, and returns the bytes that may change. `change` gets the whole string, filled
     /// with zeros up to the end of that part. The expiry stays. Returns the result of `change`.
     ///
-    /// Each change copies the string, except for a repeated one in a staged transaction without a
-    /// lease. For merges this is a [`Transaction::put`] of the whole string.
+    /// Each call copies the string. The exception is a staged transaction that has already written
+    /// the string, and uses no lease: it edits its own copy in place. Against a concurrent write,
+    /// the change counts as a [`Transaction::put`] of the whole string.
     ///
     /// # Errors
     ///
@@ -127,7 +128,9 @@ impl Transaction<'_> {
             |found: Option<&dyn Collection>| found.and_then(Collection::of).is_some();
         let is_plain_string = length.is_some() && !self.read_collection(key, has_elements);
         let memory_limit = self.start.memory_limit.unwrap_or(0);
-        // A patch keeps the owner of the earlier write, so it cannot give the string to a lease.
+        // If this transaction has put the string before, `patch` can edit that staged value in
+        // place. But the value then keeps its earlier owner, so a write with a lease needs a new
+        // put.
         let may_patch = is_plain_string && self.owner().is_none();
         let staged =
             self.staged.as_mut().filter(|it| may_patch && it.changes.bytes() <= memory_limit);

@@ -189,7 +189,7 @@ pub trait Outbox {
 /// Why a commit was refused. Nothing was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// The table is paused.
+    /// The table is paused on this node: its content must not change until it is resumed.
     Paused,
     /// The write needs the leader, and this node is not acting as the leader.
     NotLeader,

@@ -1,17 +1,18 @@
 //! Consumer groups: reading their state ([`Group`]), and delivering, claiming and acknowledging
 //! entries ([`GroupMut`]).
 //!
-//! A group has one *mark* in each run of its stream: the id up to which it has delivered that run
-//! (see the [parent module](super)). `XREADGROUP` merges the undelivered entries of all runs by id,
-//! writes a pending entry for each, and advances the marks.
+//! A *run* is the entries that one writer has added to a stream. A group has one *mark* in each
+//! run: the id up to which it has delivered that run (see the [parent module](super)). `XREADGROUP`
+//! merges the undelivered entries of all runs by id, writes a pending entry for each, and advances
+//! the marks.
 //!
 //! # Gaps
 //!
 //! A mark may pass ids whose entries are missing. Usually they were deleted. But suppose that node
 //! A crashes during a sync, and node B has entries 1 and 3 of A's run, but not 2. B's group
 //! delivers 1 and 3, and its mark remembers the [`Gap`] between them. If entry 2 arrives later, the
-//! mark goes back, and the group delivers 2, and 3 again. A mark remembers only [`MAX_GAPS`] gaps,
-//! and a lost gap may raise an alarm.
+//! mark goes back, and the group delivers 2, and 3 again. A mark remembers only [`MAX_GAPS`] gaps.
+//! A gap that it has to forget is *lost*, and may raise an alarm.
 //!
 //! # Snapshots
 //!
@@ -39,16 +40,19 @@ const CONSUMER_TIME_PRECISION_MS: u64 = 10;
 /// Redis.
 const CLAIM_ATTEMPTS_FACTOR: usize = 10;
 
-/// The maximum number of gaps that a mark remembers. Beyond that, it keeps the first 16 and the
-/// latest 16.
+/// The maximum number of gaps that a group remembers for each writer's entries. A gap is a range of
+/// ids that the group has read past while the range had no entries. Beyond this number, the group
+/// keeps the first 16 gaps and the latest 16.
 const MAX_GAPS: usize = 32;
 
-/// The maximum number of entries that are examined to tell whether a late entry has arrived in a
-/// gap. Entries of other runs may lie in the gap, and every read of the group repeats the search.
+/// The maximum number of entries that are examined to tell whether a missing entry has arrived in a
+/// range of ids that a group has read past (a *gap*). The search must be short, because every read
+/// of the group repeats it, and many entries of other writers may lie in the range.
 const MAX_GAP_SEARCH: usize = 64;
 
-/// When a group is created or moved, gaps are noted only among this many of the last skipped
-/// entries. Those commands must not take time in proportion to the stream.
+/// `XGROUP CREATE` and `XGROUP SETID` skip entries, and note the ranges in which entries are
+/// missing and may still arrive. They examine only this many of the last skipped entries, so that
+/// they do not take time in proportion to the stream.
 const MAX_SKIPPED_SEARCH: usize = 256;
 
 /// A consumer group; from [`Stream::group`].
@@ -58,14 +62,15 @@ pub struct Group<'s> {
     name: &'s [u8],
     floor: StreamId,
     generation: Generation,
-    /// The marks, in the order of their runs' ids.
+    /// The group's read position (*mark*) in each writer's entries (*run*), sorted by the id of the
+    /// run.
     marks: Vec<(RunId, GroupMark)>,
     pub(super) progress: GroupProgress,
 }
 
 impl<'s> Group<'s> {
-    /// Counts the gaps in the group's marks in which a late entry may be overlooked. See
-    /// [`Stream::count_crowded_gaps`].
+    /// Counts the skipped ranges of ids in which this group may overlook an entry that arrives
+    /// late. See [`Stream::count_crowded_gaps`].
     pub(super) fn count_crowded_gaps(&self) -> u64 {
         self.marks.iter().map(|(run, mark)| self.stream.count_crowded_gaps(*run, &mark.gaps)).sum()
     }
@@ -200,7 +205,8 @@ impl<'s> Group<'s> {
         from..self.stream.records.count_below(&to).max(from)
     }
 
-    /// Returns the name of the group's mark in a run.
+    /// Returns the name of the record that stores the group's read position in `run`, the entries
+    /// of one writer.
     pub(super) fn mark_in(&self, run: RunId) -> Bytes<'static> {
         mark_name(self.name, self.generation, &run)
     }
@@ -209,7 +215,8 @@ impl<'s> Group<'s> {
         Some(&self.marks[self.marks.binary_search_by_key(&run, |(id, _)| *id).ok()?].1)
     }
 
-    /// Returns the id up to which the group has delivered or skipped the entries of a run.
+    /// Returns the id up to which the group has delivered or skipped the entries of one writer, the
+    /// `run` with this `id`.
     pub(super) fn passed(&self, id: RunId, run: &Run) -> StreamId {
         let marked = self.mark(id).map_or(StreamId::MIN, |mark| mark.passed);
         marked.max(self.floor).max(run.first.previous().unwrap_or_default())
@@ -289,8 +296,8 @@ pub(super) struct EntryCounts {
     first: StreamId,
     last: StreamId,
     deleted: StreamId,
-    /// True if the runs have different writers. Two sides of a partition may then each have counted
-    /// their own deliveries.
+    /// True if several processes have added entries. Two sides of a partition may then each have
+    /// counted only their own deliveries.
     has_several_writers: bool,
 }
 
@@ -352,8 +359,9 @@ impl Stream {
         self.records.get(&Section::Groups.name(name)).map(|record| self.group_of(record))
     }
 
-    /// The pending entries whose group is missing, each with that group's name. Another side of a
-    /// partition has destroyed that group, or it has not arrived yet. Looks at all pending entries.
+    /// Returns the pending entries whose group is missing, each with that group's name. Either
+    /// another side of a partition has destroyed the group, or the group's record has not arrived
+    /// yet. Looks at all pending entries.
     pub fn orphans(&self) -> impl Iterator<Item = (&[u8], PendingEntry<'_>)> {
         self.with_prefix(Section::Deliveries.name(&[]))
             .map(|record| (Section::split(record.stored_name()).0, PendingEntry::of(record)))
@@ -366,9 +374,10 @@ impl Stream {
         let marks = self.with_prefix(mark_name(name, generation, &[]));
         let mut marks: Vec<(RunId, GroupMark)> =
             marks.filter_map(|it| Some((*it.name().last_chunk()?, decode(it.value())))).collect();
-        // Move a mark back if a late entry has arrived in one of its gaps. Skip this while the
-        // table is catching up: the entry may have been deleted, and the mark may have overtaken
-        // that delete.
+        // If an entry has arrived late in a range that the group has read past (a gap), move the
+        // read position back, so that the entry is delivered. Skip this while the table is catching
+        // up. The entry may have been deleted, and the read position may have arrived before that
+        // delete.
         for (run, mark) in marks.iter_mut().filter(|_| !self.is_catching_up) {
             if let Some(at) = mark.gaps.iter().position(|gap| self.is_filled(*run, gap)) {
                 mark.passed = mark.gaps[at].back_to;
@@ -380,8 +389,9 @@ impl Stream {
         Group { stream: self, name, floor, generation, marks, progress }
     }
 
-    /// Returns the gaps that a mark must remember if it skips these ids of `run`. Also returns the
-    /// number of gaps that may have been missed or dropped.
+    /// For a group that skips the `ids` of one writer's `run`, returns the *gaps*: the ranges in
+    /// which entries are missing, and may still arrive. Also returns how many gaps may have been
+    /// missed or dropped because of the limits.
     pub(super) fn gaps_in(&self, run: RunId, ids: RangeInclusive<StreamId>) -> (Vec<Gap>, u64) {
         let last = *ids.end();
         let unsearched = self.range_back(ids.clone()).nth(MAX_SKIPPED_SEARCH);
@@ -397,8 +407,9 @@ impl Stream {
         (gaps, lost)
     }
 
-    /// Counts the gaps that contain more than [`MAX_GAP_SEARCH`] entries of other runs.
-    /// [`Stream::is_filled`] may overlook a late entry in such a gap.
+    /// Counts those `gaps` (skipped ranges of ids) that contain more than [`MAX_GAP_SEARCH`]
+    /// entries of other writers. [`Stream::is_filled`] stops after that many entries, so it may
+    /// overlook an entry of `run` that arrives late in such a gap.
     pub(super) fn count_crowded_gaps(&self, run: RunId, gaps: &[Gap]) -> u64 {
         let is_crowded = |gap: &&Gap| {
             self.entries_around_run(run, gap.first..=gap.last).nth(MAX_GAP_SEARCH).is_some()
@@ -406,7 +417,8 @@ impl Stream {
         gaps.iter().filter(is_crowded).count() as u64
     }
 
-    /// Returns true if an entry of `run` has arrived in `gap`.
+    /// Returns true if an entry of the writer's `run` has arrived in `gap`, a range of ids that had
+    /// no such entry when a group read past it.
     fn is_filled(&self, run: RunId, gap: &Gap) -> bool {
         self.entries_around_run(run, gap.first..=gap.last)
             .take(MAX_GAP_SEARCH)
@@ -416,7 +428,8 @@ impl Stream {
 
 /// A consumer group that a transaction changes; from [`StreamMut::group_mut`].
 ///
-/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+/// Each method sees the effects of the earlier calls, and can fail with the errors of any write of
+/// a transaction.
 pub struct GroupMut<'g, 't, 'a> {
     stream: &'g mut StreamMut<'t, 'a>,
     name: &'g [u8],
@@ -514,9 +527,9 @@ impl GroupMut<'_, '_, '_> {
             let Some(from) = passed.next().filter(|from| *from <= run.last) else { continue };
             let is_complete = !stream.is_catching_up || self.stream.has_written(run);
             let known = || group.mark(*id).map(|mark| mark.gaps.clone()).unwrap_or_default();
-            // This writer has all entries of its own run, so it can forget that run's gaps. But
-            // while the table is catching up, the gaps that another leader has noted were not
-            // checked yet, and must stay.
+            // This process has all entries that it has added itself, so none can arrive late, and
+            // the gaps in its own run can be forgotten. But while the table is catching up,
+            // `group_of` has not checked the gaps that another leader has noted, so they must stay.
             let gaps = (stream.is_catching_up || !self.stream.has_written(run)).then(known);
             let later = stream.entries_around_run(*id, from..=run.last);
             let last = run.last;
@@ -554,8 +567,8 @@ impl GroupMut<'_, '_, '_> {
             progress.read = Some(counts.added);
         }
         backlogs.retain(|backlog| backlog.passed > backlog.before);
-        // A later sync may fill a gap with entries of other runs. So each delivery checks the
-        // earlier gaps again.
+        // A later sync may bring so many entries of other writers into an old gap that a late entry
+        // would be overlooked there. So each delivery checks the old gaps again.
         let mut lost_gaps = if ids.is_empty() { 0 } else { group.count_crowded_gaps() };
         let mut marks = Vec::new();
         for Backlog { run, before, passed, gaps, lost, .. } in backlogs {
@@ -593,9 +606,12 @@ impl GroupMut<'_, '_, '_> {
         Ok(delivered)
     }
 
-    /// Gives `consumer` the pending entries from the id `from` on that were last delivered at least
-    /// `idle` milliseconds ago. Ends after `count` entries, missing ones included, or after it has
-    /// looked at ten times as many. Counts them as delivered if `is_delivery`.
+    /// Does `XAUTOCLAIM`: gives `consumer` the pending entries from the id `from` on that were last
+    /// delivered at least `idle` milliseconds ago.
+    ///
+    /// Stops after `count` entries, including those that the stream no longer has, or after it has
+    /// looked at ten times as many. If `is_delivery`, raises each claimed entry's count of
+    /// deliveries.
     pub fn claim_idle(
         &mut self,
         consumer: &[u8],
@@ -760,26 +776,30 @@ impl GroupMut<'_, '_, '_> {
     }
 }
 
-/// The result of reading new entries for a group: what to deliver, and the marks to write.
+/// The result of reading new entries for a group: what to deliver, and the new read positions to
+/// write.
 struct GroupAdvance {
     /// The entries that are delivered.
     ids: Vec<StreamId>,
-    /// The new marks, with the names of their records.
+    /// The group's new read position for each writer whose entries it has passed, with the name of
+    /// the record that stores the position.
     marks: Vec<(Bytes<'static>, GroupMark)>,
-    /// Number of gaps that did not fit into the marks.
+    /// The number of skipped ranges of ids in which the group may overlook an entry that arrives
+    /// late.
     lost_gaps: u64,
 }
 
-/// The entries of one run that a group has yet to deliver.
+/// The entries of one writer (a *run*) that a group has yet to deliver.
 struct Backlog<'s, I> {
     run: RunId,
-    /// The id of the group's mark in this run before this read.
+    /// The group's read position in this run before this read.
     before: StreamId,
     passed: StreamId,
     last: StreamId,
     /// True if no entry of the run is on its way to this node.
     is_complete: bool,
-    /// The gaps that the mark must remember. `None` if no entry of the run can arrive late.
+    /// The ranges of ids that the group has read past without finding an entry, and must check
+    /// again later. `None` if no entry of the run can arrive late.
     gaps: Option<Vec<Gap>>,
     /// The number of gaps that were dropped from `gaps`, to stay within [`MAX_GAPS`].
     lost: u64,
@@ -788,8 +808,9 @@ struct Backlog<'s, I> {
 }
 
 impl<'s, I: Iterator<Item = StreamEntry<'s>>> Backlog<'s, I> {
-    /// Finds the run's next entry, and moves `passed` up to just before it. The mark never passes
-    /// an entry that may still arrive, because that entry would never be delivered.
+    /// Finds the run's next entry, and moves the read position `passed` up to just before it. The
+    /// position never moves past an entry that may still be in transit, because that entry would
+    /// never be delivered.
     fn advance(&mut self) {
         let next = self.later.find(|entry| entry.run == self.run);
         self.next = next.filter(|entry| self.is_complete || entry.previous <= self.passed);
@@ -809,8 +830,9 @@ fn note_gap(gaps: &mut Vec<Gap>, passed: StreamId, last: StreamId) -> u64 {
     let Some(first) = passed.next().filter(|first| *first <= last) else { return 0 };
     let is_full = gaps.len() >= MAX_GAPS;
     if is_full {
-        // Drop a gap in the middle. The later gaps inherit its `back_to`, so if an entry arrives in
-        // one of those, the mark goes back over the dropped gap too.
+        // Drop a gap in the middle. The later gaps inherit its `back_to`. So if an entry arrives in
+        // a later gap, the group goes back to before the dropped gap, and also delivers any entry
+        // that has arrived there.
         let Gap { back_to, .. } = gaps.remove(MAX_GAPS / 2);
         gaps[MAX_GAPS / 2..].iter_mut().for_each(|gap| gap.back_to = back_to);
     }

@@ -12,8 +12,9 @@
 //! Invariant: within a run, ids ascend in the order of the writes, and only the run's writer adds
 //! to it. So a mark is enough to tell which entries of a run were delivered.
 //!
-//! Each run also stores its share of the stream's counters, and a copy of the [`StreamHead`]. Runs
-//! that have no entries left are [compacted](StreamMut::compact_runs).
+//! Each run has a record, which stores the run's share of the stream's counters, and a copy of the
+//! *head* ([`StreamHead`]): the stream's last id, and its highest removed ids. Runs that have no
+//! entries left are [compacted](StreamMut::compact_runs).
 //!
 //! This file reads ([`Stream`]) and changes ([`StreamMut`]) the entries. [`groups`] has the
 //! consumer groups, [`producers`] the idempotent `XADD`, and `encoding/stream.rs` the records.
@@ -41,7 +42,8 @@ use std::mem;
 use std::ops::{Range, RangeInclusive};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// After adding this many entries, a writer looks for empty runs to compact.
+/// Each time a writer has added this many entries, it deletes the bookkeeping records (*runs*) of
+/// other writers that have no entries left.
 const RUN_COMPACTION_PERIOD: u64 = 256;
 
 /// A stream as it was when it was read. Later writes do not change it.
@@ -98,7 +100,8 @@ impl Stream {
 
     /// Number of entries that were ever added.
     pub fn entries_added(&self) -> u64 {
-        // An entry may have arrived without the run's record that counts it.
+        // Each writer counts its entries in a record of its own. During a sync, an entry may have
+        // arrived before that record.
         entries_ever_added(self.runs().map(|(_, run)| run)).max(self.len() as u64)
     }
 
@@ -132,8 +135,9 @@ impl Stream {
         self.records.range_back(self.ranks_of(ids)).filter_map(parse_entry)
     }
 
-    /// The next entries for a reader that has read up to `id`. While the table is catching up, they
-    /// end before the first entry whose predecessor may still arrive.
+    /// Returns the entries after `id`, for a reader such as `XREAD`. While the table is catching
+    /// up, an entry may be missing that has yet to arrive. The result then stops before that point,
+    /// so that the reader does not skip the missing entry.
     pub fn after(&self, mut id: StreamId) -> impl Iterator<Item = StreamEntry<'_>> {
         let later = id.next().map(|next| self.range(next..=StreamId::MAX));
         later.into_iter().flatten().take_while(move |entry| {
@@ -165,15 +169,17 @@ impl Stream {
         all.take_while(move |record| record.name().starts_with(&prefix))
     }
 
-    /// Returns the records of the runs, in the order of their ids.
+    /// Returns the *runs*, sorted by their ids. A run is the record in which one writer notes the
+    /// ids and the count of the entries that it has added.
     fn runs(&self) -> impl Iterator<Item = (RunId, Run)> {
         let all = self.records.range(0..self.records.ranks());
         let runs = all.take_while(|record| Section::Runs.has(record.name()));
         runs.filter_map(|record| parse_run(&record))
     }
 
-    /// Returns all runs, each with a range that covers its stored entries. If a run's record is
-    /// missing or outdated, its `last` is raised to the id of its last stored entry.
+    /// Returns the runs (one writer's entries each), corrected so that every stored entry lies
+    /// within its run's range of ids. After an interrupted sync, a run's record may be missing or
+    /// outdated. Its `last` is then raised to the id of the run's last stored entry.
     fn covering_runs(&self) -> Vec<(RunId, Run)> {
         self.cover(self.runs().collect())
     }
@@ -283,8 +289,9 @@ impl<'a> Transaction<'a> {
     ///
     /// [`TransactionError::WrongType`] if the key holds another type.
     pub fn stream_mut<'t>(&'t mut self, key: &'t [u8]) -> TxResult<StreamMut<'t, 'a>> {
-        // A proposal adds to the run of its leader, and so only that leader may commit it. With a
-        // run of the proposer, two leaders could extend the same run concurrently.
+        // The entries of a proposal count as added by the leader that commits it, and go into that
+        // leader's run. So only that leader may commit the proposal. If they went into a run of the
+        // proposing node, two leaders could extend that run concurrently.
         if let Some(reads) = self.reads.as_mut().filter(|_| self.start.is_proposal) {
             reads.note_leader(self.start.leader);
         }
@@ -321,11 +328,13 @@ pub enum Keep {
 
 /// A stream that a transaction changes; from [`Transaction::stream_mut`].
 ///
-/// Each method sees the effects of the earlier ones, and fails as a write of the transaction does.
+/// Each method sees the effects of the earlier calls, and can fail with the errors of any write of
+/// a [`Transaction`].
 /// Only the leader may commit these changes.
 pub struct StreamMut<'t, 'a> {
     editor: Editor<'t, 'a>,
-    /// The records of the runs, sorted by id.
+    /// The *runs*, sorted by id. A run is the record in which one writer notes the ids and the
+    /// count of the entries that it has added.
     runs: Vec<(RunId, Run)>,
     head: StreamHead,
     /// The number of entries. `None` if there are some, and they have not been counted.
@@ -349,7 +358,8 @@ pub enum References {
 }
 
 impl StreamMut<'_, '_> {
-    /// Reads the runs and the head, without taking a snapshot.
+    /// Fills in `runs` and `head`: each writer's bookkeeping record, and the stream's last id and
+    /// highest removed ids. Takes no snapshot of the stream.
     fn read_summary(&mut self) -> TxResult {
         let (Some(records), meter) = self.editor.current()? else { return Ok(()) };
         let count = records.count();
@@ -406,8 +416,9 @@ impl StreamMut<'_, '_> {
         self.add_entry(id, fields, true)
     }
 
-    /// Like [`StreamMut::add`], but for loading many entries. It skips the write of the run's
-    /// record, which counts the entries, so the caller must end with [`StreamMut::set_last_id`].
+    /// Like [`StreamMut::add`], but for loading many entries. It does not rewrite the record that
+    /// counts this writer's entries each time. So the caller must end with
+    /// [`StreamMut::set_last_id`], which writes that record.
     pub fn append<'f>(
         &mut self,
         id: StreamId,
@@ -438,8 +449,9 @@ impl StreamMut<'_, '_> {
         }
         let mut value = self.take_buffer();
         link.append_to(&mut value, fields);
-        // Write the entry before its run. The run then has the later timestamp, so no deadline can
-        // hide the run and leave the entry.
+        // Write the entry before the record of its run, so that the run has the later timestamp. A
+        // TTL expires the records written before its deadline, so it can never remove the run and
+        // leave the entry.
         self.editor.put(&entry_name(id), &value, None)?;
         self.buffer = value;
         self.len = self.len.map(|len| len + 1);
@@ -476,9 +488,12 @@ impl StreamMut<'_, '_> {
         latest.filter(is_open).map(|run| run.batch).unwrap_or_default()
     }
 
-    /// After `XSETID` has lowered the last id, a group may be ahead of new entries, and Redis would
-    /// not deliver those. This gives each such group a mark in this writer's new run, whose first
-    /// id is `first`.
+    /// Makes the groups that have already read beyond `first` skip this writer's new entries, up to
+    /// their last delivered id. `first` is the id of the first of these entries.
+    ///
+    /// That happens after `XSETID` has lowered the last id. Redis would not deliver such entries.
+    /// Here a group has a separate read position for each writer's run, and would otherwise deliver
+    /// the new run from its beginning.
     fn hide_from_groups_ahead(&mut self, first: StreamId) -> TxResult {
         let stream = self.stream()?;
         let at = self.own_run();
@@ -519,8 +534,9 @@ impl StreamMut<'_, '_> {
     /// Returns true if the entry `id`, which the stream lacks, may be on its way here. `delivery`
     /// names the record that makes it pending.
     fn may_arrive(&mut self, id: StreamId, delivery: &[u8]) -> bool {
-        // The id ranges of runs from different sites overlap. Only the tag in an id (see
-        // `free_seq`) tells which run the id belongs to.
+        // Find out whether this node has had the entry, which was then deleted. The id ranges of
+        // writers in different sites overlap. So it takes the hash of the writer in the id (its
+        // tag, see `free_seq`) to tell whose entry it is.
         let has_had = |(_, run): &(RunId, Run)| {
             (run.first..=run.last).contains(&id)
                 && [run.first, run.last]
@@ -577,7 +593,8 @@ impl StreamMut<'_, '_> {
         self.remove_trimmed(ids.into_iter())
     }
 
-    /// Removes entries that the last read has shown. Returns their number.
+    /// Removes the entries of a trim, which the caller has just read from the stream. Returns their
+    /// number.
     fn remove_trimmed(&mut self, ids: impl Iterator<Item = StreamId>) -> TxResult<usize> {
         let len = self.len()?;
         let mut count = 0;
@@ -593,8 +610,8 @@ impl StreamMut<'_, '_> {
         Ok(count)
     }
 
-    /// Returns the index at which the batch of the entry with this index begins. `stream` has
-    /// `len` entries.
+    /// Rounds `index` down to the first entry of its [`TrimBatch`]: the entries that an approximate
+    /// trim removes together. `stream` has `len` entries.
     fn start_of_batch(&self, stream: &Stream, len: usize, index: usize) -> usize {
         let Some(entry) = stream.nth(index) else { return index };
         if self.runs.len() == 1 {
@@ -614,7 +631,8 @@ impl StreamMut<'_, '_> {
         entries_added: Option<u64>,
         max_deleted: Option<StreamId>,
     ) -> TxResult {
-        // No entry is above the head, so the stream is read only if the last id is lowered.
+        // No entry has an id above the stream's last id. So the entries need checking only if the
+        // last id is lowered.
         if last < self.head.last && self.stream()?.last().is_some_and(|entry| entry.id > last) {
             return Err(TransactionError::IdTooLow);
         }
@@ -646,10 +664,10 @@ impl StreamMut<'_, '_> {
             return Ok(false);
         }
         self.create()?;
-        // An earlier group of this name may have left records: another side of a partition used
+        // An earlier group of this name may have left records, if another side of a partition used
         // that group while it was destroyed here. Remove those records, unless they may belong to a
-        // group whose definition is still in transit. That group's marks are already past its
-        // pending entries, so removing those entries would lose them.
+        // live group whose definition is still in transit. That group would not deliver its pending
+        // entries again, so removing them would lose them.
         if !self.is_catching_up && !self.has_sites() {
             self.remove_records_of(name)?;
         }
@@ -679,22 +697,24 @@ impl StreamMut<'_, '_> {
         records.try_for_each(|record| self.editor.remove_known(record.name()))
     }
 
-    /// Writes the definition and the marks of a group, for `XGROUP CREATE` and `XGROUP SETID`. The
-    /// group skips the entries up to `progress` that this node has, but none that arrive later from
-    /// another side of a partition.
+    /// Writes the definition of a group, and its read position in each writer's entries, for
+    /// `XGROUP CREATE` and `XGROUP SETID`. The group skips the entries up to `progress` that this
+    /// node has, but none that arrive later from another side of a partition.
     fn write_group(&mut self, group: &[u8], progress: GroupProgress) -> TxResult {
         let stream = self.stream()?;
         for mark in stream.with_prefix(Section::Marks.name_in(group, &[])) {
             self.editor.remove_known(mark.name())?;
         }
         let after = progress.delivered;
-        // A floor also skips entries that this node has not seen. So use one only for an id beyond
-        // the stream's end, which marks cannot express.
+        // A group skips all entries up to its `floor`, even those that this node has not seen. So
+        // use a floor only for an id beyond the stream's end, which the read positions in the
+        // existing runs cannot express.
         let floor = if after > self.head.last { after } else { StreamId::MIN };
-        // If two sides of a partition each create an empty stream with the same group, they should
-        // share their marks, and not repeat each other's deliveries. So for an empty stream the
-        // generation is not random. It is derived from the floor, because a mark also skips the
-        // entries below its group's floor, and so is valid only with that floor.
+        // A group uses only the read positions (marks) that have its generation, which is normally
+        // random. But two sides of a partition may each create an empty stream with the same group.
+        // They should share their marks, and not repeat each other's deliveries. So for an empty
+        // stream the generation is derived from the floor. A mark also skips the entries below its
+        // group's floor, and so is valid only with that floor.
         let generation = match !self.has_entries() && !self.is_catching_up {
             true if floor == StreamId::MIN => Generation::default(),
             true => xxh3_64(&floor.to_bytes()).to_be_bytes(),
@@ -739,16 +759,16 @@ impl StreamMut<'_, '_> {
         run.writer == self.writer()
     }
 
-    /// Returns the index in `runs` of the run that this writer extends. If there is none, adds a
-    /// new run there, without writing its record.
+    /// Returns the index in `runs` of the run to which this process adds its entries. If there is
+    /// no such run, inserts a new one into `runs`, without writing its record.
     fn own_run(&mut self) -> usize {
         let StreamHead { lowerings, last, .. } = self.head;
         let is_own = |run: &Run| {
             self.has_written(run) && run.head.lowerings == lowerings && run.last <= last
         };
         self.runs.iter().position(|(_, run)| is_own(run)).unwrap_or_else(|| {
-            // Always use a new run id. Marks from a deleted stream under this key may survive a
-            // merge, and must not apply to the new run.
+            // Always use a new run id. If an earlier stream under this key was deleted, the read
+            // positions of its groups may survive a merge, and must not apply to the new run.
             let id = self.editor.transaction.new_name();
             let run = Run { writer: self.writer(), head: self.head, ..Run::default() };
             let at = self.runs.partition_point(|(other, _)| *other < id);
@@ -757,7 +777,8 @@ impl StreamMut<'_, '_> {
         })
     }
 
-    /// Changes this writer's run, and writes it with the present head.
+    /// Applies `change` to this process's run, the record that counts its entries, and writes the
+    /// record. The record also gets the stream's current last id and highest removed ids (`head`).
     fn change_own_run(&mut self, change: impl FnOnce(&mut Run)) -> TxResult<Run> {
         let at = self.own_run();
         let (id, run) = &mut self.runs[at];
@@ -771,11 +792,12 @@ impl StreamMut<'_, '_> {
         self.editor.put(&name, &self.buffer, None).map(|()| run)
     }
 
-    /// Deletes the other runs that have no entries left, with the groups' marks in them. Their
-    /// shares of `entries-added` move to this writer's run.
+    /// Deletes the records of other runs (one writer's entries each) that have no entries left, and
+    /// the groups' read positions in those runs. Their shares of `entries-added` move to this
+    /// writer's run.
     fn compact_runs(&mut self) -> TxResult {
-        // Another writer may be extending its run on another side of a partition. Its share would
-        // then count twice.
+        // Another writer may still be adding to its run on another side of a partition. After the
+        // merge, its share of `entries-added` would count twice: in its own run, and in ours.
         if !self.is_only_writer() {
             return Ok(());
         }
@@ -864,16 +886,17 @@ fn parse_entry(record: Element<'_>) -> Option<StreamEntry<'_>> {
     StreamEntry::parse(record.name(), record.stored_value())
 }
 
-/// Decodes a record of the section of runs.
+/// Decodes the record of a run, in which one writer counts its entries.
 fn parse_run(record: &Element<'_>) -> Option<(RunId, Run)> {
     Some((*record.name().last_chunk()?, Run::parse(record.value())))
 }
 
-/// Returns the head of a stream with these runs, whose last entry has the id `last`.
+/// Returns a stream's last id and highest removed ids, from the copies that its writers keep in
+/// `runs`. `last` is the id of the last stored entry.
 fn merged_head(runs: impl Iterator<Item = Run>, last: Option<StreamId>) -> StreamHead {
     let head = runs.map(|run| run.head).fold(StreamHead::default(), StreamHead::merge);
-    // The last entry may have arrived before its run, or another side of a partition may have
-    // lowered the last id.
+    // The last entry may be above the last id in the runs. It may have arrived before its writer's
+    // record, or another side of a partition may have lowered the last id.
     StreamHead { last: last.map_or(head.last, |last| last.max(head.last)), ..head }
 }
 
@@ -886,16 +909,18 @@ fn entries_ever_added(runs: impl Iterator<Item = Run>) -> u64 {
 /// Returns the lowest `seq` from `least` on whose low 32 bits are `tag`. Without a tag, returns
 /// `least`.
 ///
-/// A leader that may not be the only one has a tag: a hash of its id. Its stream ids then differ
-/// from those of other tagged leaders, and are far from the consecutive ids of a leader that has
-/// not noticed the partition. The first two million ids of a millisecond stay below 2^53, so that
-/// JavaScript can parse them.
+/// This keeps two leaders from generating the same stream id during a partition. A leader that may
+/// not be the only one has a *tag*: a hash of its process id. Its stream ids then differ from those
+/// of other tagged leaders, and are far from the consecutive ids of a leader that has not noticed
+/// the partition. The first two million ids of a millisecond stay below 2^53, so that JavaScript
+/// can parse them.
 fn free_seq(least: u64, tag: Option<u32>) -> Option<u64> {
     let Some(tag) = tag else { return Some(least) };
     least.checked_add(u64::from(tag.wrapping_sub(least as u32)))
 }
 
-/// Returns the tag that [`free_seq`] has put into an id. Every tag has its highest bit set.
+/// Returns the *tag* in a stream id, if it has one: the hash of the writer that [`free_seq`] puts
+/// into the low 32 bits. Every tag has its highest bit set.
 fn tag_of(id: StreamId) -> Option<u32> {
     Some(id.seq as u32).filter(|low| low >> 31 == 1)
 }

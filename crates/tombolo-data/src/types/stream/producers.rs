@@ -27,11 +27,11 @@ const COUNTS: u8 = 1;
 const BY_NAME: u8 = 2;
 const BY_ID: u8 = 3;
 
-/// The number of random messages that each new message checks for expiry. So the messages of idle
-/// producers are forgotten too.
+/// Each new message checks this many randomly chosen earlier messages, and forgets those that have
+/// expired. So the messages of producers that have stopped sending are forgotten too.
 const EXPIRY_SAMPLES: usize = 3;
 
-/// A message, as its producer names it.
+/// The identity of a message for idempotent `XADD`: the two arguments of the option `IDMP`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Message<'a> {
     /// The name of the producer.
@@ -40,7 +40,7 @@ pub struct Message<'a> {
     pub name: &'a [u8],
 }
 
-/// The limits within which a stream remembers messages.
+/// How long and how many messages a stream remembers, to recognize a repeated `XADD … IDMP`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DedupLimits {
     /// How long a message is remembered, in seconds from the time in its entry's id. The default is
@@ -62,7 +62,7 @@ impl DedupLimits {
     }
 }
 
-/// All that a stream knows of its producers.
+/// The entire state of idempotent `XADD` in one stream, for copying or importing the stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Producers<'a> {
     /// See [`Stream::dedup_limits`].
