@@ -1,8 +1,8 @@
 //! The backoff of a reader that waits for a key which the writer is editing in place.
 //!
-//! Such a wait is usually very short: a command has its keys open for about a microsecond, and a
-//! short script for two milliseconds at most. If the reader slept on a lock, the writer would need
-//! a system call to wake it. So the reader polls, in three stages:
+//! Such a wait is usually very short: a command edits its keys for about a microsecond, and a short
+//! script for two milliseconds at most. If the reader slept on a lock, the writer would need a
+//! system call to wake it. So the reader polls, in three stages:
 //!
 //! 1. The reader spins, which is enough for a single command.
 //! 2. The reader yields its processor, because the writer may be waiting for that processor.

@@ -153,8 +153,8 @@ pub(crate) unsafe fn free(block: NonNull<u8>, length: usize) {
     let class = size_class(length);
     let keep = |blocks: &RefCell<BlockCache>| {
         let mut blocks = blocks.borrow_mut();
-        // During a compaction, a cached block may lie in an arena that is being emptied. Reusing
-        // the block would put a new record into that arena.
+        // During a compaction, a cached block may lie in an arena (a part of the heap) that is
+        // being emptied. Reusing the block would put a new record into that arena.
         if heap::is_compacting() {
             blocks.clear();
             return None;

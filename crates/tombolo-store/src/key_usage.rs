@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use tombolo_data::LfuCounter;
 
-/// Maximum number of keys in the table. The uses of further keys are dropped.
+/// Maximum number of keys in [`RecentUses`]. The uses of further keys are dropped.
 const SLOTS: usize = 8_192;
 
 /// Number of slots in a bucket, which fills one cache line. A key may use any slot of its bucket.
@@ -36,7 +36,8 @@ pub(crate) struct RecentUses {
     buckets: OnceLock<Box<[Bucket]>>,
     /// True if a use was noted since the last call of [`RecentUses::take`].
     has_new_uses: AtomicBool,
-    /// Called by the reader that sets `has_new_uses`.
+    /// A callback for the first use of a key after each [`RecentUses::take`]. It runs on the thread
+    /// of the reader that sets `has_new_uses`.
     pub(crate) on_first_use: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 

@@ -17,6 +17,13 @@
 //!   key's string, its collection, or both.
 //! - A *page* packs many records of one collection into one block of bytes, one *row* per version.
 //! - A *batch* is a group of changes that readers see all at once, such as those of a transaction.
+//! - A key is *open* from the moment at which the writer begins to edit it until the *commit*,
+//!   which shows the edits to readers. This is unrelated to open and closed replicas.
+//! - A key entry is *busy* while the writer has marked it, so that its readers wait for the commit.
+//! - A *bag* is a kind of table in which a key has several values, its *objects*. Each object is a
+//!   record of its own.
+//! - The type `Record` is not the replicated record. It is a reference-counted block of memory that
+//!   contains a string, a collection or a page.
 //!
 //! # Modules, lowest layer first
 //!

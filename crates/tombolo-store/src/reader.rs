@@ -3,8 +3,8 @@
 //! A [`Reader`] works without the table's lock. For example, `GET x` takes these steps:
 //!
 //! 1. It pins the map, so that nothing that it finds is freed meanwhile.
-//! 2. It looks up the key entry of `x`, and waits if the writer has marked that entry as busy
-//!    (`table_memory.rs`).
+//! 2. It looks up the key entry of `x`, and waits if the writer has marked that entry as *busy*,
+//!    which means that the key is being changed (`table_memory.rs`).
 //! 3. It counts the use of `x`, if the table's eviction policy needs that.
 //! 4. It selects the visible version (`view.rs`), and passes it to the caller's closure without
 //!    copying it.
@@ -45,19 +45,23 @@ const PREFETCH_KEYS: usize = 8;
 /// early. This bounds the duration of the call.
 const MAX_SKIPPED: usize = 4_096;
 
-/// The number of map positions in one sampling bucket. Eviction divides a table into
-/// [`SAMPLE_SLOTS`] equal buckets.
+/// The number of *positions* (places in the hash order in which a scan meets the keys) in one
+/// bucket. Eviction divides a table into [`SAMPLE_SLOTS`] equal buckets, and samples some of them
+/// at a time.
 const POSITIONS_PER_BUCKET: u64 = POSITIONS / SAMPLE_SLOTS;
 
 /// The read handle of a table. Reads do not take the table's lock. A read of a key waits while the
 /// writer is editing that key, and a read of a large collection briefly takes that collection's own
 /// lock.
 ///
+/// A version's *owner* is the process or client lease that it belongs to. A table may *hide* the
+/// versions of owners that are down.
+///
 /// A reader sees at most one version of each record. A version is *visible* if it has a value, has
 /// not expired at `now`, and its owner is not hidden. If several visible versions differ, the
 /// table's [`SiblingView`] decides.
 ///
-/// Clones are cheap, and share the view and the list of visible owners.
+/// Clones are cheap, and share the [`SiblingView`] and the list of visible owners.
 #[derive(Clone)]
 pub struct Reader {
     pub(crate) records: Arc<TableMemory>,
@@ -224,8 +228,9 @@ impl Reader {
     /// Continues a scan from `cursor`, which is 0 at the start. Passes at least `min_keys` visible
     /// records to `visit`, and returns the next cursor, or 0 at the end.
     ///
-    /// Where most keys are tombstones or hidden, a call passes fewer records or none, so that it
-    /// never takes long. A record that exists during the entire scan is passed exactly once.
+    /// Where most keys are tombstones, or belong to owners that are down, a call passes fewer
+    /// records or none, so that it never takes long. A record that exists during the entire scan is
+    /// passed exactly once.
     pub fn scan(
         &self,
         cursor: u64,
@@ -244,9 +249,9 @@ impl Reader {
     /// Like [`scan`](Reader::scan), but continues until `visit` breaks. `parts` selects the records
     /// of collections to visit.
     ///
-    /// The call cannot stop between records with the same cursor, so `visit` may be called again
-    /// after it has broken. In particular, it gets all selected records of one collection in one
-    /// call.
+    /// Several records can have the same cursor, and a later call could not resume between them. So
+    /// `visit` may be called again after it has returned `Break`. In particular, it gets all
+    /// selected records of one collection in one call.
     pub fn scan_while(
         &self,
         cursor: u64,
@@ -339,8 +344,9 @@ impl Reader {
     /// Returns the key of a visible record, selected by the number `random`. A collection has the
     /// same chance as a string, and is represented by its first visible record.
     ///
-    /// The search skips invisible records in steps. `may_go_on` gets the number of records in each
-    /// step, and ends the search without a result by returning false.
+    /// The search skips invisible records, such as tombstones, in steps. After each step without a
+    /// result, `may_go_on` gets the number of records that were skipped. If it returns false, the
+    /// search gives up.
     pub fn any_key(
         &self,
         random: u64,
@@ -363,8 +369,8 @@ impl Reader {
         })
     }
 
-    /// Like [`Reader::any_key`], but returns a collection's own key, as `RANDOMKEY` needs it. The
-    /// collection may have expired.
+    /// Like [`Reader::any_key`], but for a collection it returns the key that clients know, and not
+    /// the encoded key of an element. `RANDOMKEY` needs that. The collection may have expired.
     fn any_user_key(
         &self,
         random: u64,
@@ -407,25 +413,29 @@ impl Reader {
         self.records.uses.is_on.store(notes, Relaxed);
     }
 
-    /// Registers `call`, which a reader calls when it counts the first use after
-    /// [`Reader::take_uses`]. Only the first registration has an effect.
+    /// Registers the callback `call`. It runs on a reader's thread when the first use of a key is
+    /// counted after each [`Reader::take_uses`], to signal that there are new uses to take. Only
+    /// the first registration has an effect.
     pub fn on_use(&self, call: impl Fn() + Send + Sync + 'static) {
         self.records.uses.on_first_use.get_or_init(|| Box::new(call));
     }
 
-    /// Counts a use of a string, if the table tracks usage.
+    /// Counts a read of the string `record` for LRU and LFU eviction, if the table tracks usage.
     #[inline]
     fn note_use_of_record(&self, record: Option<&Record>) {
         self.records.note_use_of_string(record);
     }
 
-    /// Adds `key` to the recent uses that this node reports to its peers.
+    /// Adds `key` to the recent uses that this node reports to its peers, so that their eviction
+    /// also knows which keys are used here.
     fn note_use_of_key(&self, key: &[u8]) {
         self.records.uses.note(self.records.map.hash(key));
     }
 
-    /// Returns and forgets the uses since the last call, for at most 8,192 keys. Each number is the
-    /// hash of a key, whose lowest bits are replaced by an [`LfuCounter`] that counts the uses.
+    /// Returns and forgets which keys were used on this node since the last call, so that the
+    /// peers' eviction can take that into account. There is one number for each key, and at most
+    /// 8,192. It is the key's hash, whose lowest bits are replaced by an [`LfuCounter`] that counts
+    /// the uses.
     pub fn take_uses(&self) -> Vec<u64> {
         self.records.uses.take()
     }
@@ -458,8 +468,8 @@ impl Reader {
     /// Passes the keys in `buckets` to `visit` as candidates for eviction, and lowers their LFU
     /// counters by `age`. Implements [`tombolo_data::Records::sample`].
     ///
-    /// A busy collection is skipped instead of waited for. It is in use anyway, and the caller may
-    /// be the writer that is editing it.
+    /// A collection that the writer is editing in place is skipped instead of waited for. It is in
+    /// use anyway, and the caller may be that very writer.
     pub(crate) fn sample(
         &self,
         buckets: Range<u64>,
@@ -499,8 +509,9 @@ impl Reader {
         end / POSITIONS_PER_BUCKET
     }
 
-    /// The slow path of [`data::Records::key`], for a `key` that has the form of a collection's
-    /// record. Such a record is stored in the entry of its collection, and not under `key`.
+    /// The slow path of [`data::Records::key`], for a `key` that looks like the encoded key of a
+    /// collection's record, such as a hash field. Such a record is stored in the map's entry for
+    /// its collection, and not under `key`.
     #[cold]
     fn read_reserved_key(&self, key: &[u8], now: Millis, visit: &mut data::KeyVisitor<'_>) {
         let collection = data::Records::collection(self, key, now);
@@ -693,8 +704,8 @@ impl OrderedKeys<'_> {
     /// breaks. Contradictory bounds give an empty range.
     ///
     /// Records that exist throughout the call are passed exactly once; others may be missing.
-    /// Finding the first key takes logarithmic time. Keys whose value is expired or hidden cost a
-    /// lookup each.
+    /// Finding the first key takes logarithmic time. Each skipped key whose value has expired, or
+    /// whose owner is hidden, costs a lookup.
     pub fn range(
         &self,
         from: Bound<&[u8]>,

@@ -5,7 +5,8 @@ pub(crate) use seize::{Collector, Guard, LocalGuard};
 pub(crate) use std::sync::Arc;
 pub(crate) use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
 
-/// Number of retired pointers that the writer passes to the collector together.
+/// Number of pointers to removed items that the map's writer passes to the collector together, for
+/// freeing.
 pub(crate) const BATCH_LENGTH: usize = 256;
 
 /// Passes the pointers that this thread has retired to `collector`, which frees them as soon as no

@@ -20,9 +20,9 @@
 //!
 //! # Totals
 //!
-//! The table counts its bytes and its keys, and indexes the deadlines of its collections.
-//! [`KeyTotals`] is the contribution of one key. The commit passes the contribution from before and
-//! after each change to [`TableMemory::account`].
+//! The table counts its bytes and its keys, and indexes the deadlines (expiry times) of its
+//! collections. [`KeyTotals`] is the contribution of one key. The commit passes the contribution
+//! from before and after each change to [`TableMemory::account`].
 //!
 //! A key counts once, whatever its entry contains. For example, after `SET hits 10` and
 //! `INCR hits`, the key has a string and a collection, and counts as a string. If the string is
@@ -46,7 +46,8 @@ use tombolo_data::{Announcement, BagFormat};
 /// The memory of one table, which its writer and its readers share. [`TableMemory::open`] creates
 /// it.
 pub struct TableMemory {
-    /// The key entries. Each has the string of its key, the collection, or both.
+    /// The hash map, with one *key entry* for each key. An entry has the key's string, its
+    /// collection, or both.
     pub(crate) map: Arc<Map<Record>>,
     /// The keys that have a value, if the table keeps its keys sorted. Tombstones are left out, so
     /// that a range read does not have to skip millions of them.
@@ -54,7 +55,7 @@ pub struct TableMemory {
     /// Invariant: a key that has a value during an entire range read is in the index during that
     /// read.
     pub(crate) index: Option<OrderedIndex>,
-    /// The index of the objects, if the table is a bag.
+    /// If the table is a *bag*, in which a key has several values, the index of those values.
     pub(crate) bag: Option<BagIndex>,
     pub(crate) collections: Collections,
     pub(crate) settings: ReadSettings,
@@ -72,8 +73,9 @@ pub struct TableMemory {
     /// True while readers may see part of a transaction (rule "Catching up"). It is set before the
     /// first change that can expose such a part.
     pub(crate) is_catching_up: AtomicBool,
-    /// Number of keys that readers do not see because their owners are hidden, or `usize::MAX` for
-    /// `None`. See [`Store::show_hidden_keys`](tombolo_core::Store::show_hidden_keys).
+    /// Number of keys that readers do not see, because all their values belong to processes that
+    /// are down or to client leases that have ended. `usize::MAX` while the number is unknown. See
+    /// [`Store::show_hidden_keys`](tombolo_core::Store::show_hidden_keys).
     pub(crate) hidden_keys: AtomicUsize,
     pub(crate) uses: RecentUses,
 }
@@ -114,7 +116,8 @@ impl TableMemory {
         fence(Ordering::Release);
     }
 
-    /// Updates the table's totals for a change of `key`. Does not read the map.
+    /// Updates the table's counts of bytes and keys, and its index of expiry times, for a change of
+    /// `key`. Does not read the map.
     #[inline(always)]
     pub(super) fn account(&self, key: &[u8], before: KeyTotals, after: KeyTotals) {
         adjust(&self.bytes, before.bytes, after.bytes);
@@ -126,9 +129,9 @@ impl TableMemory {
     #[inline(never)]
     fn account_shape(&self, key: &[u8], before: KeyShape, after: KeyShape) {
         adjust(&self.keys_with_siblings, before.has_siblings.into(), after.has_siblings.into());
-        // Announcements and the records of client leases are internal, and do not count as keys.
-        // Other keys with the reserved prefix do count: a table without collections lets users
-        // write them.
+        // The record that carries keyspace notifications and the records of client leases are
+        // internal, and do not count as keys. Other keys with the same reserved prefix do count,
+        // because a table without collections lets users write them.
         if key != Announcement::RECORD && !key.starts_with(&LeaseId::RECORDS) {
             adjust(&self.strings, before.has_string.into(), after.has_string.into());
         }
@@ -165,7 +168,8 @@ impl BagRecords for TableMemory {
     }
 }
 
-/// The contribution of one key to the totals of its table. The default is that of a missing key.
+/// The contribution of one key to its table's counts of bytes and keys. The default is that of a
+/// missing key.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct KeyTotals {
     bytes: usize,
@@ -219,8 +223,9 @@ struct KeyShape {
 }
 
 impl PinnedMap<'_, Record> {
-    /// Returns the entry of `key`, and waits while that entry is busy. The caller may read the
-    /// entry's string, but not its collection.
+    /// Returns the map's entry for `key`, and waits while the writer has marked it as busy. The
+    /// caller may read the entry's string. It must not read the collection, which the writer may
+    /// begin to edit in place at any time.
     #[inline]
     pub(crate) fn entry(&self, key: &[u8]) -> Option<ItemRef<'_, Record>> {
         match self.get(key) {
@@ -257,7 +262,8 @@ impl PinnedMap<'_, Record> {
     /// Returns the entry of `key` and a snapshot of its collection, which belong to one moment.
     ///
     /// A large collection changes in place, so its snapshot may be newer than the entry's string.
-    /// For example, `SET` on a large hash would show neither the new string nor the old fields. A
+    /// For example, `SET k v` replaces the large hash `k` between the lookup and the snapshot. The
+    /// old entry has no string, and the snapshot has no fields, so `k` would seem to be missing. A
     /// new string always gets a new entry, so a second lookup detects that case.
     #[inline]
     pub(crate) fn entry_and_snapshot(
@@ -291,8 +297,8 @@ impl PinnedMap<'_, Record> {
 }
 
 impl Map<Record> {
-    /// Returns the collection of an `entry` that a walk has found. If the entry is busy, this waits
-    /// and returns the key's collection after the commit.
+    /// Returns the collection of an `entry` that a walk has found. If the writer is editing the
+    /// collection, this waits, and returns the key's collection after the commit.
     #[inline]
     pub(crate) fn collection_in(&self, entry: &Record) -> Option<Record> {
         entry.collection()?.try_share().or_else(|| self.pin().entry_and_collection(entry.key()).1)

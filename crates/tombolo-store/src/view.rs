@@ -4,7 +4,8 @@
 //! two siblings (rule "Siblings"), but `GET x` must return one value. A read finds it in two steps:
 //!
 //! 1. It drops the versions that are not *visible*: tombstones, expired values, and values whose
-//!    owner is hidden (rule "Hidden owners").
+//!    owner is *hidden*, because the table hides the records of processes that are down and of
+//!    client leases that have ended (rule "Hidden owners").
 //! 2. If the remaining values differ, the table's [`SiblingView`] chooses one or computes a new
 //!    one. The view implements the table's conflict policy.
 //!
@@ -36,7 +37,8 @@ pub trait SiblingView: Send + Sync {
         false
     }
 
-    /// Returns how the table encodes its objects if it is a bag, and `None` otherwise.
+    /// If the table is a *bag*, in which a key has several values, returns how those values are
+    /// stored as records. Returns `None` for any other table.
     fn objects(&self) -> Option<BagFormat> {
         None
     }
@@ -100,8 +102,9 @@ impl SiblingView for NewestSibling {
             None => ViewResult::Sibling(newest),
             Some(MergedSiblings::Keep(at)) => ViewResult::Sibling(at),
             Some(MergedSiblings::Value(merged)) => {
-                // Concurrent versions of a counter shard. If a reset has not cancelled all
-                // increments, the remaining ones keep their own timestamp and expiry.
+                // These are concurrent versions of a counter shard, for example an increment and a
+                // reset by `DEL`. If increments survive the reset, show the timestamp and the
+                // expiry of the newest version that still has increments.
                 let last = values.clone().rposition(|value| Subject::of(key).counts(value));
                 ViewResult::Amended { sibling: last.unwrap_or(newest), value: merged.into() }
             }
@@ -109,20 +112,21 @@ impl SiblingView for NewestSibling {
     }
 }
 
-/// The view and the visible owners of a table. All readers share these settings, and they can
-/// change during a read.
+/// What decides the version that readers see: the table's [`SiblingView`], and the owners whose
+/// records are visible. All readers share these settings, and they can change during a read.
 #[derive(Default)]
 pub(crate) struct ReadSettings {
-    /// The view of strings. `None` stands for [`NewestSibling`].
+    /// The view that chooses among the siblings of a string. `None` stands for [`NewestSibling`].
     view: ArcSwapOption<Arc<dyn SiblingView>>,
-    /// True once `owners` has been set. Most tables never hide owners, and this flag saves their
-    /// reads the load of `owners`. It is never reset, so concurrent updates cannot leave it wrongly
-    /// false.
+    /// True once `owners` has been set. Most tables never hide the records of owners that are down,
+    /// and this flag saves their reads the load of `owners`. It is never reset, so concurrent
+    /// updates cannot leave it wrongly false.
     filters_owners: AtomicBool,
     owners: ArcSwapOption<VisibleOwners>,
 }
 
-/// The visible owners that one read uses. `None` if the table has never hidden an owner.
+/// The processes and client leases whose records one read may see. `None` if the table has never
+/// restricted them.
 type OwnersGuard = Option<Guard<Option<Arc<VisibleOwners>>>>;
 
 impl ReadSettings {
@@ -148,7 +152,8 @@ impl ReadSettings {
         self.view.load().as_deref()?.objects()
     }
 
-    /// Returns the owners whose versions are visible, or `None` if the table hides no owner.
+    /// Returns the processes and client leases whose versions readers may see, or `None` if they
+    /// may see all.
     pub(crate) fn owners(&self) -> Option<Arc<VisibleOwners>> {
         self.owners.load_full()
     }
@@ -182,7 +187,8 @@ impl ReadSettings {
         }
     }
 
-    /// The slow path of [`ReadSettings::with_visible`]: missing keys, siblings and hidden owners.
+    /// The slow path of [`ReadSettings::with_visible`]: a missing key, a record that is not one
+    /// simple value, or a table that hides the records of some owners.
     #[inline(never)]
     fn with_visible_slow<R>(
         &self,
@@ -202,7 +208,8 @@ impl ReadSettings {
     }
 }
 
-/// The settings of one read: view, visible owners and time.
+/// What one read needs to choose the visible version of a record: the table's [`SiblingView`], the
+/// owners whose records are visible, and the time.
 pub(crate) struct ReadContext<'a, N> {
     settings: &'a ReadSettings,
     owners: OwnersGuard,
@@ -289,8 +296,8 @@ impl<N: Fn() -> Millis> ReadContext<'_, N> {
         ReadContext { may_resolve: false, ..self }
     }
 
-    /// Returns true if any version of `record` is visible. The view may still decide that readers
-    /// see nothing.
+    /// Returns true if any version of `record` has an unexpired value whose owner is not hidden.
+    /// The [`SiblingView`] may still decide that readers see nothing.
     pub(crate) fn has_visible_version(&self, record: &Record) -> bool {
         record.versions().iter().any(|version| self.is_visible(&version.entry()))
     }

@@ -27,10 +27,11 @@ const STRINGS_PER_COLLECTION: usize = 256;
 /// collections.
 const MIN_SKIPPED_STRINGS: usize = 16_384;
 
-/// The fixed cost of one step of the map, expressed as a number of skipped strings.
+/// The fixed cost of one step of a walk over the hash map, expressed as the number of strings that
+/// could be skipped in the same time.
 const STEP_COST: usize = 32;
 
-/// Returns the cursor at which a scan meets the key with this position.
+/// Returns the scan cursor for a key's `position`, its place in the hash order of a walk.
 pub(crate) fn cursor_at(position: u64) -> u64 {
     position >> CURSOR_SHIFT
 }
@@ -41,8 +42,8 @@ pub(crate) fn next_cursor(position: u64) -> Option<u64> {
     (position < POSITIONS).then(|| cursor_at(position))
 }
 
-/// Returns the first position that belongs to `cursor`. Returns `None` if the cursor is out of
-/// range, which is possible because clients may send any number.
+/// Returns the place in the hash order of a walk at which `cursor` begins. Returns `None` if the
+/// cursor is out of range, which is possible because clients may send any number.
 pub(crate) fn position(cursor: u64) -> Option<u64> {
     cursor.checked_mul(1 << CURSOR_SHIFT).filter(|position| *position < POSITIONS)
 }
@@ -83,9 +84,9 @@ pub(crate) fn scan_collections(
     scan_among(map, cursor, is_wanted, may_go_on, visit)
 }
 
-/// Like [`scan`], with a filter and a work limit. `is_wanted` gets true for an entry with a
-/// collection, and false for any other. `may_go_on` is called before each step of the map, and ends
-/// the call by returning false.
+/// Like [`scan`], with a filter and a work limit. `is_wanted` is told whether an entry has a
+/// collection, and returns false to skip that entry. `may_go_on` is called before each step of the
+/// map, and ends the call by returning false.
 fn scan_among(
     map: &Map<Record>,
     cursor: u64,

@@ -4,12 +4,14 @@
 //! its own, whose key is the bag's key followed by the object's *identity*. Several owners may add
 //! the same object, and each then has its own *copy*: one sibling of that record.
 //!
-//! An object can vanish without a write: it expires, or its owner is hidden. So no simple counter
-//! could answer `SCARD`. Instead, the index keeps the objects of each key sorted by their
-//! *deadline*: the latest expiry among the copies whose owner is visible. For example, if `ada`,
-//! `bob` and `eve` have the deadlines 10, 20 and never, then the objects that are visible at time
-//! 15 have the ranks 1 and 2. The trees know ranks, so a count takes two searches. The index does
-//! not depend on the current time, so neither an expiry nor a clock that is set back changes it.
+//! An object can vanish without a write: it expires, or its owner is *hidden*, because the owning
+//! process is down or the owning client lease has ended. So no simple counter could answer `SCARD`.
+//! Instead, the index keeps the objects of each key sorted by their *deadline*: the latest expiry
+//! among the copies whose owner is visible. For example, if `ada`, `bob` and `eve` have the
+//! deadlines 10, 20 and never, then the objects that are visible at time 15 have the *ranks*
+//! (indexes in sort order) 1 and 2. The trees know ranks, so a count takes two searches. The index
+//! does not depend on the current time, so neither an expiry nor a clock that is set back changes
+//! it.
 //!
 //! When an owner is hidden or shown, all its records must be indexed again. A lease may have
 //! 10,000, which is too many for one step under the table's lock. The owner is therefore only
@@ -44,10 +46,12 @@ use tombolo_data::encoding::{
 use tombolo_data::{BagFormat, BagSnapshot, Collection, CollectionRecord, Element, ShownObject};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Maximum number of records that are indexed before the lock of the index is released again.
+/// Maximum number of records that are indexed in one step. Readers and the writer can take the
+/// index's lock between two steps.
 const REINDEX_STEP: usize = 256;
 
-/// Number of bytes of a deadline or a hash in the name of a row.
+/// Number of bytes that an object's expiry time or hash takes in the name of its index entry. See
+/// [`BagKey::row_name`].
 const NUMBER_LEN: usize = size_of::<u64>();
 
 /// One call of a scan of a key's objects ends early after it has skipped this many expired objects.
@@ -58,10 +62,12 @@ const MAX_EXPIRED_KEYS: usize = 256;
 
 /// The committed records of a bag, from which the index is derived.
 pub(crate) trait BagRecords: Send + Sync {
-    /// Returns the owners whose records are visible, or `None` if the table hides no owner.
+    /// Returns the processes and client leases whose records readers may see, or `None` if they may
+    /// see all.
     fn owners(&self) -> Option<Arc<VisibleOwners>>;
 
-    /// Calls `visit` with each committed version of `record`, including hidden and expired ones.
+    /// Calls `visit` with each committed version of `record`, including expired ones and those
+    /// whose owner is down.
     fn entries(&self, record: &[u8], visit: &mut dyn FnMut(EntryRef<'_>));
 
     /// Returns the value that the table's policy chooses among the visible entries of a record.
@@ -71,10 +77,13 @@ pub(crate) trait BagRecords: Send + Sync {
     fn form(&self) -> BagFormat;
 }
 
-/// The four trees of a bag's index. An object without a visible copy is only in `by_owner`.
+/// The four trees of a bag's index. They list the bag's *objects*, the values of its keys. An
+/// object all of whose owners are hidden from readers is only in `by_owner`.
 #[derive(Clone, Default)]
 pub(crate) struct BagTrees {
-    /// The objects, sorted by key, deadline and identity. Counts and ranks use this tree.
+    /// The objects, sorted by key, then by deadline (the time at which the object expires), and
+    /// then by the bytes that identify the object within its key. Counts and lookups by rank use
+    /// this tree.
     by_deadline: Tree,
     /// The same objects, sorted by key, hash of the identity, and identity. Scans use this order,
     /// because a TTL update does not move an object in it.
@@ -83,9 +92,9 @@ pub(crate) struct BagTrees {
     /// is empty. Otherwise it is one byte for [`ShownObject::has_conflict`], followed by the
     /// object's value.
     by_hash: Tree,
-    /// The keys of the bag, sorted by the latest deadline among their objects.
+    /// The keys of the bag, sorted by the time at which their last object expires.
     keys: Tree,
-    /// For each owner, the records in which it has a copy.
+    /// For each owner (process or client lease), the records in which it owns a version.
     by_owner: Tree,
 }
 
@@ -95,7 +104,8 @@ pub(super) struct BagKey {
     /// A hash of the key, by which the trees are sorted first. It also serves as the scan cursor,
     /// and is the same on every node.
     order: u64,
-    /// The bytes with which the encoded keys of all its objects' records begin.
+    /// The encoded key. The record of each object of this key has this prefix, followed by bytes
+    /// that identify the object.
     prefix: Vec<u8>,
 }
 
@@ -110,7 +120,9 @@ impl BagKey {
         &self.prefix
     }
 
-    /// Returns the name of an object's row. `number` is its deadline or its hash.
+    /// Returns the name of an object's entry in a tree: the key's prefix, `number`, and the
+    /// object's `identity`. `number` is the object's expiry time in `by_deadline`, and the hash of
+    /// `identity` in `by_hash`.
     fn row_name(&self, number: u64, identity: &[u8]) -> Bytes<'static> {
         let mut name = Bytes::with_numbers(&self.prefix, [number]);
         name.extend(identity);
@@ -121,8 +133,8 @@ impl BagKey {
         SortKey { order: self.order, name }
     }
 
-    /// Returns the deadline or hash, and the identity, from the name of `row`. Returns `None` if
-    /// the row belongs to another key.
+    /// The inverse of [`BagKey::row_name`]: returns the number and the object's identity from the
+    /// name of `row`. Returns `None` if the row belongs to another key.
     fn parse_row<'a>(&self, row: RowRef<'a>) -> Option<(u64, Bytes<'a>)> {
         let name = row.name();
         let number = name.strip_prefix(self.prefix.as_slice())?.first_chunk::<NUMBER_LEN>()?;
@@ -131,7 +143,7 @@ impl BagKey {
     }
 }
 
-/// Returns the deadline in a row of [`BagTrees::by_hash`].
+/// Returns the expiry time of the object in a row of [`BagTrees::by_hash`].
 fn deadline_of(row: RowRef<'_>) -> Millis {
     row.expires().unwrap_or(TtlRecord::NEVER)
 }
@@ -168,13 +180,13 @@ impl BagTrees {
         self.by_deadline().rank(key.sort_key(&first))..self.end_of(key)
     }
 
-    /// Returns the latest deadline among the objects of a key, if it has any.
+    /// Returns the latest expiry time among the objects of a key, if it has any.
     fn last_deadline(&self, key: &BagKey) -> Option<Millis> {
         let deadline = |row: RowRef<'_>| key.parse_row(row).map(|(number, _)| Millis(number));
         self.by_deadline().range_back(0..self.end_of(key), deadline).next()?
     }
 
-    /// Returns the records in which `owner` has a copy, from the record `first` on.
+    /// Returns the keys of the records in which `owner` owns a version, from the record `first` on.
     pub(super) fn records_of(
         &self,
         owner: Incarnation,
@@ -187,8 +199,8 @@ impl BagTrees {
     }
 
     /// Updates the index for the object in `record`. `shown` is what readers see of it, or `None`
-    /// if it has no visible copy. This is the only function that changes `by_deadline`, `by_hash`
-    /// and `keys`.
+    /// if the object is deleted or all its owners are hidden. This is the only function that
+    /// changes `by_deadline`, `by_hash` and `keys`.
     pub(super) fn set(&mut self, record: &[u8], shown: Option<ShownObject<'_>>) {
         let Some((name, identity)) = composite::decode(record) else { return };
         let key = BagKey::new(&name);
@@ -221,8 +233,8 @@ impl BagTrees {
         if let Some(at) = deadline {
             self.by_deadline.insert(key.sort_key(&key.row_name(at.0, identity)), None, &[]);
         }
-        // The key's deadline can become earlier only if this object had the latest deadline. In all
-        // other cases no search is needed.
+        // The key expires with its last object. That time can become earlier only if this object
+        // was the last to expire. In all other cases no search is needed.
         let may_shorten = old_deadline == last_before && deadline < last_before;
         let last = if may_shorten { self.last_deadline(&key) } else { last_before.max(deadline) };
         if last == last_before {
@@ -241,15 +253,16 @@ impl BagTrees {
 #[derive(Clone, Default)]
 pub(crate) struct BagState {
     trees: BagTrees,
-    /// The owners that were hidden or shown, each with the key of its first record that still has
-    /// to be indexed again.
+    /// The owners whose records have become invisible or visible again, for example because a
+    /// process went down, and must be indexed again. Each has the key of the record at which that
+    /// work continues.
     queued: BTreeMap<Incarnation, Box<[u8]>>,
 }
 
 /// A function that passes each version of one record to its argument.
 pub(crate) type Entries<'e> = &'e dyn Fn(&mut dyn FnMut(EntryRef<'_>));
 
-/// Returns the owners that have a value among `entries`, in ascending order.
+/// Returns the owners of the versions in `entries` that are not tombstones, in ascending order.
 pub(crate) fn owners_in(entries: Entries<'_>) -> Vec<Incarnation> {
     let mut owners = Vec::new();
     entries(&mut |entry| owners.extend(entry.value.map(|_| entry.owner())));
@@ -259,8 +272,8 @@ pub(crate) fn owners_in(entries: Entries<'_>) -> Vec<Incarnation> {
 }
 
 impl BagState {
-    /// Updates the index after a write to `record`. `before` are the sorted owners that had a copy
-    /// before the write, and `entries` yields the versions after it.
+    /// Updates the index after a write to `record`. `before` are the sorted owners of the record's
+    /// values before the write, and `entries` yields the versions after it.
     pub(crate) fn update(
         &mut self,
         record: &[u8],
@@ -278,8 +291,9 @@ impl BagState {
         self.refresh(record, entries, visible);
     }
 
-    /// Recomputes the deadline and the value of the object in `record`, from the copies whose owner
-    /// is `visible`. This is idempotent.
+    /// Recomputes the expiry time and the value of the object in `record`. Each owner that has
+    /// added the object has its own version, and only the versions of `visible` owners count. This
+    /// is idempotent.
     fn refresh(&mut self, record: &[u8], entries: Entries<'_>, visible: Option<&VisibleOwners>) {
         let mut deadline = None;
         let mut newest = None;
@@ -299,7 +313,8 @@ impl BagState {
         self.trees.set(record, shown);
     }
 
-    /// Queues owners that were hidden or shown, and does the first step of indexing their records.
+    /// Queues the `toggled` owners, whose records have just become invisible or visible again, and
+    /// does the first step of indexing those records again.
     fn follow_owners(&mut self, toggled: &[Incarnation], records: &dyn BagRecords) {
         for owner in toggled {
             if self.trees.records_of(*owner, &[]).next().is_some() {
@@ -309,8 +324,8 @@ impl BagState {
         self.reindex(records, REINDEX_STEP);
     }
 
-    /// Indexes up to `limit` records of the queued owners again. Returns the work that was done, in
-    /// records.
+    /// Indexes up to `limit` records of the owners in `queued` again. Returns the work that was
+    /// done, in records.
     fn reindex(&mut self, records: &dyn BagRecords, limit: usize) -> usize {
         if self.queued.is_empty() {
             return 0;
@@ -348,25 +363,26 @@ impl BagState {
     }
 }
 
-/// The changes that an open batch has made to a bag.
+/// The uncommitted changes of a bag, which the commit must apply to the bag's index.
 #[derive(Default)]
 pub(crate) struct BagChanges {
-    /// The changed records, each with the owners that had a copy before the batch.
+    /// The changed records, each with the owners of its values before the batch.
     records: IndexMap<Box<[u8]>, Vec<Incarnation>, RandomState>,
-    /// The owners that the batch hides or shows.
+    /// The owners whose records the batch makes invisible to readers, or visible again.
     toggled: Vec<Incarnation>,
     /// For a large batch, the state of the index after its changes.
     prepared: Option<BagState>,
 }
 
 impl BagChanges {
-    /// Notes that the batch changes `record`. `before` are the owners that have a copy now. Only
-    /// the first call for a record has an effect.
+    /// Notes that the batch changes `record`. `before` are the owners of the record's values before
+    /// this change. Only the first call for a record has an effect.
     pub(crate) fn note_record(&mut self, record: &[u8], before: Vec<Incarnation>) {
         self.records.entry(record.into()).or_insert(before);
     }
 
-    /// Notes that the batch hides or shows these owners.
+    /// Notes that the batch makes the records of these owners invisible to readers, or visible
+    /// again.
     pub(crate) fn note_owners(&mut self, toggled: &[Incarnation]) {
         self.toggled.extend(toggled);
     }
@@ -374,9 +390,10 @@ impl BagChanges {
     /// Applies the changes of a large batch to a copy of `index`, so that readers need not wait for
     /// them. Does nothing for a small batch. `store` provides the records with the batch's edits.
     ///
-    /// The copy is built with the visible owners from before the batch, which [`BagChanges::apply`]
-    /// corrects. It also misses any queued records that readers index meanwhile. That is harmless,
-    /// because their owners are still queued in the copy.
+    /// The copy may be out of date in two ways, and both are harmless. It assumes that the owners
+    /// who were visible before the batch are still visible, which [`BagChanges::apply`] corrects.
+    /// And it misses the work that readers do meanwhile on the `queued` owners of the original.
+    /// Those owners are still queued in the copy, so that work is repeated.
     pub(crate) fn prepare(
         &mut self,
         index: &BagIndex,
@@ -443,9 +460,11 @@ impl BagIndex {
         state
     }
 
-    /// Indexes up to `limit` records of the queued owners again. Returns true if more are left.
+    /// Indexes up to `limit` records again whose owners have become hidden or visible. Returns true
+    /// if more such records are left.
     pub(crate) fn reindex_step(&self, records: &dyn BagRecords, limit: usize) -> bool {
-        // There is no cached snapshot to discard, because none is cached while an owner is queued.
+        // There is no cached snapshot to discard, because none is cached while records wait to be
+        // indexed again.
         let mut state = self.state.lock();
         state.reindex(records, limit.min(REINDEX_STEP));
         !state.queued.is_empty()
@@ -453,9 +472,9 @@ impl BagIndex {
 
     /// Returns an up-to-date snapshot of the trees.
     ///
-    /// If owners are queued, this first indexes their records, in steps. `may_go_on` gets the
-    /// number of records in each step. If it returns false, the result is `None`, and a later call
-    /// continues the work.
+    /// If owners have become hidden or visible and their records are not indexed again yet, this
+    /// first does that, in steps. `may_go_on` gets the number of records in each step. If it
+    /// returns false, the result is `None`, and a later call continues the work.
     pub(super) fn snapshot(
         &self,
         records: &dyn BagRecords,
@@ -584,7 +603,8 @@ impl BagSnapshot for BagView {
     }
 }
 
-/// The visible objects of one key, as a set. Its ranks are in the order of the deadlines.
+/// The visible values (*objects*) of one key of a bag, presented as a Redis set. Its members are
+/// ranked by their expiry times.
 #[derive(Clone)]
 struct BagObjects {
     trees: Arc<BagTrees>,
@@ -602,7 +622,8 @@ fn element_named(name: Bytes<'_>) -> Element<'_> {
 }
 
 impl BagObjects {
-    /// Converts ranks among the objects of this key to ranks among those of all keys.
+    /// Converts ranks among the objects of this key to ranks in `by_deadline`, which has the
+    /// objects of all keys.
     fn in_tree(&self, ranks: Range<usize>) -> Range<usize> {
         let shift = |rank: usize| self.ranks.start + rank.min(self.ranks.len());
         shift(ranks.start)..shift(ranks.end)
@@ -617,7 +638,7 @@ impl BagObjects {
         self.find(&identity).expect("both trees have the same objects")
     }
 
-    /// Returns the element with this identity, if it is visible.
+    /// Returns the object that the bytes `identity` identify within this key, if it is visible.
     fn find(&self, identity: &[u8]) -> Option<Element<'_>> {
         let name = self.key.row_name(xxh3_64(identity), identity);
         self.trees.by_hash().get(self.key.sort_key(&name), |row| self.element_by_hash(row))?

@@ -9,6 +9,10 @@
 //! empty. To *settle* a collection is to work out which elements its TTL record hides at a given
 //! time.
 //!
+//! From its *deadline* on, the TTL record *hides* the elements that were written before. A *small*
+//! collection is one block of memory (`small.rs`). A *large* one consists of *segments*, trees of
+//! elements that are all visible, all hidden, and so on (`large.rs`).
+//!
 //! After a merge, one key can have elements of several types, for example if one side ran
 //! `HSET k …` and the other `SADD k …`. Readers then see only the first type that has visible
 //! elements, in the order of `CollectionType`.
@@ -48,27 +52,28 @@ pub struct Collection {
     /// True if the key has a hash whose fields have all expired individually. Readers must not see
     /// that hash, although the fields are still stored.
     is_hash_expired: bool,
-    /// The type that readers see, and the index of its segment (0 in a packed collection). `None`
-    /// if no element is visible.
+    /// The type that readers see, and the index of the [`Segment`] with its elements. The index is
+    /// 0 for [`Representation::Packed`]. `None` if no element is visible.
     visible_type: Option<(CollectionType, usize)>,
 }
 
 #[derive(Clone)]
 enum Representation {
-    /// A small collection that is read directly from its page. The TTL record hides the first
-    /// `hidden` elements.
+    /// A small collection that is read directly from its page. The first `hidden` elements have
+    /// expired with the collection, so readers skip them.
     Packed {
         hidden: usize,
     },
-    /// A small collection with siblings, tombstones or scattered hidden elements, which was
-    /// converted to segments for this read.
+    /// A small collection that cannot be read directly from its page, and was converted to the
+    /// large form for this read. That is needed if it has siblings or tombstones, or if expired
+    /// elements lie among visible ones.
     Unpacked(Arc<LargeCollection>),
     Large(Arc<LargeCollection>),
 }
 
 impl Collection {
     /// Returns the collection in `record` as it is at `now`. Returns `None` if it has no TTL record
-    /// and no elements, not even hidden ones.
+    /// and no elements, not even expired ones.
     #[inline]
     pub(crate) fn at(record: Record, now: Millis) -> Option<Collection> {
         let large = LargeSlot::of(&record).map(|slot| slot.at(now));
@@ -77,8 +82,9 @@ impl Collection {
         found.unless_bare()
     }
 
-    /// Returns the collection in `record` without applying its deadline. A large collection may
-    /// still appear expired, if a reader has already settled it after the deadline.
+    /// Returns the collection in `record` as if its expiry time had not come yet. A large
+    /// collection may still appear expired, because its readers share their work: an earlier reader
+    /// may already have set the expired elements aside.
     pub(crate) fn unexpired(record: Record) -> Option<Collection> {
         let large = LargeSlot::of(&record).map(LargeSlot::get);
         Collection::of(record, large, |ttl_record| ttl_record.floor).unless_bare()
@@ -96,7 +102,7 @@ impl Collection {
 
     /// Wraps `record` without working out what is visible. The result shows no elements until it is
     /// [settled](Collection::settle). For a large collection, `large` is the content of the
-    /// record's slot.
+    /// record's [`LargeSlot`].
     #[inline(always)]
     pub(super) fn unsettled(record: Record, large: Option<Arc<LargeCollection>>) -> Collection {
         let ttl_record = large
@@ -106,13 +112,13 @@ impl Collection {
         Collection { record, form, ttl_record, is_hash_expired: false, visible_type: None }
     }
 
-    /// Returns the record, and the segments if the collection is large.
+    /// Returns the record, and the trees of elements if the collection is large.
     #[inline]
     pub(super) fn into_parts(self) -> (Record, Option<Arc<LargeCollection>>) {
         (self.record, if let Representation::Large(large) = self.form { Some(large) } else { None })
     }
 
-    /// Borrows the record, and the segments if the collection is large.
+    /// Borrows the record, and the trees of elements if the collection is large.
     #[inline]
     pub(super) fn parts(&self) -> (&Record, Option<&LargeCollection>) {
         (
@@ -122,7 +128,7 @@ impl Collection {
     }
 
     /// Returns a large collection for editing, and first copies it if it is shared. The caller must
-    /// settle the collection afterwards.
+    /// [settle](Collection::settle) the collection afterwards.
     #[inline]
     pub(super) fn large_mut(&mut self) -> Option<&mut LargeCollection> {
         if let Representation::Large(large) = &mut self.form {
@@ -133,8 +139,9 @@ impl Collection {
     }
 
     /// Removes the versions `gone` of the record `subkey`, and adds `new`, which has at most one
-    /// version. Returns true if the edit cannot have changed the visible type or the hidden
-    /// elements. Otherwise the caller must settle the collection again.
+    /// version. Returns true if the edit cannot have changed the type that readers see, or which
+    /// elements have expired. Otherwise the caller must [settle](Collection::settle) the collection
+    /// again.
     ///
     /// # Errors
     ///
@@ -166,7 +173,8 @@ impl Collection {
             .map_or_else(|| SmallCollection::of(record).ttl_record(), LargeCollection::ttl_record);
     }
 
-    /// Works out which elements are hidden at `now`, and which type readers see.
+    /// Works out which elements have expired with the collection at `now`, and which type readers
+    /// see.
     #[inline(always)]
     pub(super) fn settle(&mut self, now: Millis) {
         if let Representation::Packed { hidden: 0 } = self.form
@@ -190,8 +198,8 @@ impl Collection {
         self.hide_expired_hash(now);
     }
 
-    /// Wraps `record`, and finds its visible type. For a small collection with a TTL record, `now`
-    /// gets that record, and returns the time at which to read.
+    /// Wraps `record`, and finds the type that readers see. For a small collection with a TTL
+    /// record, the function `now` gets that TTL record, and returns the time at which to read.
     #[inline]
     fn of(
         record: Record,
@@ -204,7 +212,7 @@ impl Collection {
     }
 
     /// Sets `visible_type`, and chooses the representation of a small collection for the time
-    /// `now`. A large collection must already be settled.
+    /// `now`. A large collection must already be [settled](LargeCollection::settle) for `now`.
     #[inline(always)]
     fn find_visible_type(&mut self, now: Millis) {
         if !matches!(self.form, Representation::Large(_)) {
@@ -250,7 +258,7 @@ impl Collection {
         (!self.is_bare()).then_some(self)
     }
 
-    /// Returns true if the collection has no TTL record and no elements, not even hidden ones.
+    /// Returns true if the collection has no TTL record and no elements, not even expired ones.
     #[inline]
     pub(super) fn is_bare(&self) -> bool {
         let has_elements = |large: &LargeCollection| {
@@ -269,8 +277,9 @@ impl Collection {
         }
     }
 
-    /// Returns the elements of the type `of`: those in the page of a packed collection, or else
-    /// those in the segment with the index `at`.
+    /// Returns the elements of the type `of`. A collection that is
+    /// [read from its page](Representation::Packed) has only that page. In any other, they lie in
+    /// the [`Segment`] with the index `at`.
     #[inline(always)]
     fn elements_at(&self, (of, at): (CollectionType, usize)) -> ElementView<'_> {
         let (rows, summary) = match &self.form {
@@ -285,14 +294,15 @@ impl Collection {
         ElementView { of, key: self.record.key(), rows, summary }
     }
 
-    /// Returns the number of elements that the TTL record hides in a packed collection.
+    /// Returns the number of elements that have expired with the collection, if it is
+    /// [read from its page](Representation::Packed). Otherwise returns 0.
     #[inline]
     fn hidden_in_page(&self) -> usize {
         if let Representation::Packed { hidden } = self.form { hidden } else { 0 }
     }
 
-    /// Finds the first type that `is_wanted` accepts and that has elements which the TTL record
-    /// does not hide. Returns the type and the index of its segment.
+    /// Finds the first type that `is_wanted` accepts and that has elements which have not expired
+    /// with the collection. Returns the type and the index of its [`Segment`].
     #[inline(always)]
     fn find(&self, is_wanted: impl Fn(CollectionType) -> bool) -> Option<(CollectionType, usize)> {
         let Some(large) = self.large() else {
@@ -320,7 +330,8 @@ impl Collection {
         Some(self.elements_at(found?))
     }
 
-    /// Finds the next visible type after `previous`, and the index of its segment.
+    /// Finds the next type after `previous` that has visible elements, and the index of its
+    /// [`Segment`]. A key can have several types after a merge.
     fn type_after(&self, previous: Option<CollectionType>) -> Option<(CollectionType, usize)> {
         self.find(|of| Some(of) > previous && !(self.is_hash_expired && of == CollectionType::Hash))
     }
@@ -346,19 +357,20 @@ impl Collection {
         )
     }
 
-    /// Returns the visible elements of every type, including the types that the first one shadows.
+    /// Returns the visible elements of every type. After a merge, a key can have several types, of
+    /// which commands see only the first.
     fn all_visible(&self) -> impl Iterator<Item = ElementView<'_>> {
         iter::successors(self.visible_type, |(of, _)| self.type_after(Some(*of)))
             .map(|found| self.elements_at(found))
     }
 
-    /// Returns true if there is an element that the TTL record does not hide, even if that
-    /// element's own expiry has passed.
+    /// Returns true if there is an element that has not expired with the collection. A hash field
+    /// counts even if its own expiry has passed.
     pub(crate) fn has_elements(&self) -> bool {
         self.find(|_| true).is_some()
     }
 
-    /// Returns true if the TTL record hides an element.
+    /// Returns true if elements that have expired with the collection are still stored.
     pub(super) fn has_hidden_elements(&self) -> bool {
         self.hidden_in_page() > 0
             || self
@@ -589,7 +601,8 @@ impl data::Collection for Collection {
     }
 
     fn snapshot(&self) -> Arc<dyn data::Collection> {
-        // The writer is editing a busy record in place, so the snapshot needs a copy of the record.
+        // If the record is marked as busy, the writer is editing it in place, so the snapshot needs
+        // a copy of the record.
         let record = match self.record.is_busy() {
             true => self.record.copy_of_collection(None),
             false => self.record.clone(),

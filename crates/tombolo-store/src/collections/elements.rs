@@ -9,6 +9,11 @@
 //! row for each counter shard. For example, after `HSET h f 10` and `HINCRBY h f 1` on each of the
 //! nodes A and B, the field `f` has three rows, and readers see 12. [`ElementRecords`] adds such
 //! rows up.
+//!
+//! A *row* is one version in a page, and an element's *rank* is its index in sort order. A *reset*
+//! cancels the increments in a counter shard, for example when `HSET` overwrites the field. A
+//! collection's *fingerprint* is a hash of its elements that is equal on nodes with the same
+//! writes.
 
 use super::large::SegmentSummary;
 use super::rows::Rows;
@@ -130,8 +135,9 @@ impl<'a> ElementView<'a> {
         self.rows.rank(self.rows.kind.sort_key(name))
     }
 
-    /// Returns the pending entries of one consumer of a stream, and their count. `number` stands
-    /// for the consumer (see [`stream_index_key`]), and the names are limited to `from..to`.
+    /// Returns the number of pending entries (delivered but not acknowledged) of one consumer of a
+    /// stream, and an iterator over them. `number` stands for the consumer (see
+    /// [`stream_index_key`]). Only entries with names in `from..to` are included.
     pub(super) fn filed(self, number: u64, from: &[u8], to: &[u8]) -> (usize, ElementIter<'a>) {
         let Some(index) = self.index() else {
             let between = self.range(self.count_below(from)..self.count_below(to));
@@ -146,7 +152,7 @@ impl<'a> ElementView<'a> {
         (end.saturating_sub(first), Box::new(found))
     }
 
-    /// Returns the range of ids in each run of a stream's entries. See [`RunExtents`].
+    /// Returns the ranges in which the ids of a stream's entries lie. See [`RunExtents`].
     pub(super) fn extents(self) -> Cow<'a, RunExtents> {
         self.summary.map(|summary| Cow::Borrowed(&summary.extents)).unwrap_or_else(|| {
             let mut extents = RunExtents::default();
@@ -275,8 +281,9 @@ impl<'a> ElementView<'a> {
         self.may_have_shards().then(|| self.rows.get(self.rows.kind.sort_key(name), inspect))??
     }
 
-    /// Passes the counter shards of the element `name` to `visit`, the oldest first, and returns
-    /// the value to which they add. For a counter, passes all its shards and returns `None`.
+    /// Passes the counter shards of the element `name` to `visit`, the oldest first. Returns the
+    /// value that was last set, as by `HSET`, to which the shards are added. If the collection is
+    /// itself a counter, as `INCR` makes one, passes all its shards and returns `None`.
     #[inline]
     pub(super) fn shards(
         self,
@@ -327,7 +334,7 @@ impl<'a> ElementView<'a> {
     }
 
     /// Returns a hash of the elements that does not depend on how they are laid out in pages.
-    /// Compacting counter shards does not change it either.
+    /// Combining several counter shards into one does not change the hash either.
     pub(super) fn fingerprint(self) -> u64 {
         if self.of == CollectionType::Counter {
             let mut total = CounterTotal::default();
@@ -359,7 +366,7 @@ type ElementIter<'a> = Box<dyn Iterator<Item = Element<'a>> + 'a>;
 /// that was set, if any.
 ///
 /// The order matters, because the last digit of a sum of floats depends on it. It is the same on
-/// every node, and compacting shards preserves it.
+/// every node, and is preserved when garbage collection combines shards.
 #[derive(Clone, Copy)]
 pub(super) struct ElementRecords<'s, 'a>(&'s [CollectionRecord<'a>]);
 
@@ -387,15 +394,17 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
         })
     }
 
-    /// If the element has expired at `now`, returns its records that have not expired. These were
-    /// written concurrently with the command that set the expiry, and would bring the element back.
+    /// If the element has expired at `now`, because its newest record has, returns its other
+    /// records that have not expired. For example, node A sets a TTL on the field `f` while node B
+    /// increments `f`. B's counter shard has no expiry, and would bring `f` back once the expired
+    /// record is freed.
     pub(super) fn remnants(self, now: Millis) -> impl Iterator<Item = &'s CollectionRecord<'a>> {
         let has_expired = !self.newest().entry().is_visible(now);
         self.0.iter().filter(move |record| has_expired && record.entry().is_visible(now))
     }
 
-    /// Returns the records that have expired at `now`, but still count because a concurrent write
-    /// keeps the element alive.
+    /// Returns the records that have expired at `now`, but are still part of the element's value.
+    /// That happens if a newer, concurrent write without that expiry keeps the element alive.
     pub(super) fn lapsed(self, now: Millis) -> impl Iterator<Item = &'s CollectionRecord<'a>> {
         self.live().filter(move |record| !record.entry().is_visible(now))
     }
@@ -405,14 +414,15 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
         self.live().filter(|record| record.role().is_shard())
     }
 
-    /// Returns the position and the value from the element's last plain write, such as `HSET`. The
-    /// counter shards are added to that value.
+    /// Returns the position (place in the order of insertion) and the value from the element's last
+    /// plain write, such as `HSET`. The counter shards are added to that value.
     pub(super) fn base(self, of: CollectionType) -> Option<(u64, &'s [u8])> {
         Some(of.split(self.live().find(|record| !record.role().is_shard())?.entry().value?))
     }
 
-    /// Returns the position and the value that readers see, and the total of the increments that
-    /// were added to the value. The total is `None` if no shard counts.
+    /// Returns three things: the element's position in the order of insertion, the value that
+    /// readers see, and the total of the increments in that value. The total is `None` if no
+    /// counter shard is part of the value.
     fn shown(self, of: CollectionType) -> (u64, Bytes<'static>, Option<CounterTotal>) {
         let (set_at, base) = self.base(of).unzip();
         let mut position = set_at.unwrap_or(u64::MAX);
@@ -424,8 +434,8 @@ impl<'s, 'a> ElementRecords<'s, 'a> {
                     + CounterShard::total_in(shard.entry().value),
             );
         }
-        // If no shard counts, return the value as it was written. Adding zero would turn `007` into
-        // `7`.
+        // If there are no increments, return the value as it was written. Adding zero would turn
+        // `007` into `7`.
         let set = || Bytes::copied(base.unwrap_or_default());
         let value = total.map_or_else(set, |total| total.added_to_element(of, base));
         (if of.has_positions() { position } else { 0 }, value, total)
@@ -492,7 +502,8 @@ fn lone_shard(of: CollectionType, row: &RowRef<'_>) -> Option<(u64, Bytes<'stati
     Some((if of.has_positions() { position } else { 0 }, total.added_to_element(of, None), total))
 }
 
-/// Returns the position of an element that has counter shards, and whose first row is `row`.
+/// Returns the position, in the order of insertion, of an element that has counter shards, and
+/// whose first row is `row`.
 pub(super) fn position(of: CollectionType, row: RowRef<'_>) -> u64 {
     match row.shard_position().filter(|_| row.is_alone()) {
         Some(position) => position,
@@ -500,8 +511,9 @@ pub(super) fn position(of: CollectionType, row: RowRef<'_>) -> u64 {
     }
 }
 
-/// Returns true if the element whose first row is `row` has counter shards. The rows that readers
-/// see have no siblings, so an element with several rows must have shards.
+/// Returns true if the element whose first row is `row` has counter shards. Readers see only one
+/// row for each record, even if the record has siblings, so an element with several rows must have
+/// shards.
 #[inline(always)]
 pub(super) fn has_increments(row: RowRef<'_>) -> bool {
     row.is_increments() || !row.is_alone()
@@ -520,13 +532,14 @@ fn digest(CounterTotal { exact, float }: CounterTotal) -> u64 {
     words.fold(1, |digest: u64, word| (digest.rotate_left(32) ^ word).wrapping_mul(MULTIPLIER))
 }
 
-/// Calls `inspect` with one version that stands for the entire element whose first row is `row`:
-/// its newest version, with the value that readers see. The second argument is the [`digest`] of
-/// the element's increments, or 0 if it has none. Fingerprints are made of both.
+/// Calls `inspect` with the two inputs of [`fingerprint_share`] for the element whose first row is
+/// `row`. The first stands for the entire element: it is the newest version, with the value that
+/// readers see. The second is the [`digest`] of the element's increments, or 0 if it has none.
 ///
-/// The value alone is not enough, because it can hide an increment: a field may be no number, and a
-/// score may be infinite. An `HSET` or `ZADD` that ran before such an increment arrived would then
-/// commit without resetting the increment, which would add to the new value.
+/// The fingerprint must change with every increment, and the value alone may not. For example, an
+/// increment leaves an infinite score as it is. A `ZADD` that ran before such an increment arrived
+/// would not notice it at the commit. It would not reset the increment, which would then be added
+/// to the new score.
 #[inline]
 pub(super) fn shown<R>(
     of: CollectionType,
@@ -562,8 +575,9 @@ fn with_increments<'a, R>(
     inspect(ElementRecords(&parts))
 }
 
-/// Returns an element's contribution to the fingerprint of its collection. `entry` and `increments`
-/// are as [`shown`] passes them.
+/// Returns an element's contribution to the *fingerprint* of its collection, a hash of all elements
+/// that is equal on nodes with the same writes. `entry` and `increments` are as [`shown`] passes
+/// them.
 #[inline]
 pub(super) fn fingerprint_share(
     of: CollectionType,
@@ -571,8 +585,9 @@ pub(super) fn fingerprint_share(
     entry: &EntryRef<'_>,
     increments: u64,
 ) -> u64 {
-    // Hash the original write instead of the dot, because freezing or compacting a counter shard
-    // gives it a new dot without changing its value.
+    // Hash the write that created the value, and not the dot. Garbage collection rewrites counter
+    // shards, to mark them as final or to combine them. That gives a shard a new dot without
+    // changing its value.
     let OriginalWrite { timestamp, origin } = entry.original();
     let dot = Dot { origin, seq: timestamp.0 ^ increments };
     fingerprint_of(name, &EntryRef { dot, ..*entry }).unwrap_or(0).rotate_left(of as u32)

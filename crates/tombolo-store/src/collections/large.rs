@@ -6,6 +6,12 @@
 //! kind and by their [`SegmentState`]. Ranks count within one segment, and an expiry or a range
 //! tombstone changes the state of entire segments at once.
 //!
+//! A *row* is one version in a page, and a *rank* is an element's index in sort order. A segment is
+//! *visible* to readers, *hidden* because the collection has expired, *reset* (cancelled counter
+//! shards), or *internal* (everything else). The elements that were written before the *cutoff* are
+//! hidden, and to *settle* a collection is to move them to the segments that match the cutoff at a
+//! given time.
+//!
 //! For example, the list `q` expires with a million elements, and `RPUSH q a` follows. The old
 //! segment becomes hidden in constant time, and `a` starts a new visible segment. Garbage
 //! collection empties the hidden segment later.
@@ -30,7 +36,7 @@
 //!
 //! # Range tombstones
 //!
-//! A range tombstone hides the versions that it covers at once, by making their segments internal.
+//! A range tombstone hides the versions that it deletes at once, by making their segments internal.
 //! Freeing them takes many steps, so they are queued in [`RangeDeletes`] for the core
 //! (rule "Range tombstones").
 
@@ -49,10 +55,12 @@ use tombolo_data::encoding::{
     TallySavepoint, TombstoneRange, TtlRecord,
 };
 
-/// Estimated bytes of a large collection, not counting its segments and its key.
+/// Estimated bytes of a large collection, not counting its trees and its key.
 const LARGE_OVERHEAD: usize = 400;
 
-/// All records of one collection, in segments. A clone shares all pages, so it is a cheap snapshot.
+/// All records of a collection that does not fit into one page. They are divided into [`Segment`]s,
+/// trees of the records that are visible, expired, and so on. A clone shares all pages, so it is a
+/// cheap snapshot.
 #[derive(Clone)]
 pub(crate) struct LargeCollection {
     /// Invariant: the segments are sorted by kind and state, and none is empty. Only the state
@@ -60,17 +68,20 @@ pub(crate) struct LargeCollection {
     segments: Vec<Segment>,
     /// The TTL record that applies: the greatest one if there are siblings.
     ttl_record: Option<TtlRecord>,
-    /// The cutoff for which the segments are settled. Elements that were written before this time
-    /// are in hidden segments.
+    /// The time that currently divides the elements: those that were written before it have expired
+    /// with the collection, and lie in hidden segments. [`LargeCollection::settle`] updates it.
     cutoff: Millis,
-    /// No visible or hidden element was written before this time. Removals do not raise it.
+    /// A lower bound for the write times of the elements, including the expired ones. Removing an
+    /// element does not raise it.
     oldest: Millis,
-    /// No visible or hidden element was written after this time. Removals do not lower it.
+    /// An upper bound for the write times of the elements, including the expired ones. Removing an
+    /// element does not lower it.
     newest: Millis,
     /// The latest write of each origin to the elements, from which a delete builds its range
     /// tombstone.
     tally: OriginTally,
-    /// The union of the ranges of all range tombstones, or `None` if there are none.
+    /// The writes that all range tombstones of the collection together delete, or `None` if there
+    /// are no range tombstones.
     tombstone_range: Option<Box<TombstoneRange>>,
     /// Bytes of the leaves that edits have copied because a snapshot shared them, since
     /// [`LargeCollection::take_copied`].
@@ -122,20 +133,22 @@ impl LargeCollection {
         &self.tally
     }
 
-    /// Saves the bounds before an edit that adds `new`, so that a rollback can restore them.
+    /// Returns the current `oldest`, `newest` and `tally`, before an edit that adds `new`, so that
+    /// a rollback can restore them.
     #[inline]
     pub(super) fn bounds(&self, new: Option<&EntryRef<'_>>) -> UndoBounds {
         UndoBounds { oldest: self.oldest, newest: self.newest, tally: self.tally.savepoint(new) }
     }
 
-    /// Restores the bounds from before an edit, after that edit and all later ones were undone.
+    /// Restores `oldest`, `newest` and `tally` from before an edit, after that edit and all later
+    /// ones were undone.
     pub(super) fn restore(&mut self, bounds: UndoBounds) {
         self.oldest = bounds.oldest;
         self.newest = bounds.newest;
         self.tally.roll_back(bounds.tally);
     }
 
-    /// Rebuilds the tally from all versions. Takes linear time.
+    /// Rebuilds `tally`, the latest write of each origin, from all versions. Takes linear time.
     pub(super) fn recount(&mut self) {
         let mut tally = OriginTally::default();
         let mut count = |element: RowRef<'_>| {
@@ -190,7 +203,8 @@ impl LargeCollection {
     }
 
     /// Removes the versions `gone` of the record `subkey`, and adds the `new` ones. If the record
-    /// is a range tombstone, or is covered by one, `range_deletes` gets the work that remains.
+    /// is a range tombstone, the records that it deletes are queued in `range_deletes`, to be freed
+    /// later. So is the record itself if a range tombstone has already deleted a new version.
     pub(super) fn replace(
         &mut self,
         subkey: Subkey<'_>,
@@ -225,8 +239,8 @@ impl LargeCollection {
         }
     }
 
-    /// Adds a page of elements as a new leaf of the visible segment. `records` are the page's
-    /// unpacked records.
+    /// Adds a page of elements, as it is, as a new leaf of the tree that readers see. `records` are
+    /// the page's unpacked records.
     ///
     /// Returns false, and changes nothing, if the collection already has elements in the page's
     /// range, or if readers must not see one of the records.
@@ -300,8 +314,9 @@ impl LargeCollection {
         (is_alone && self.segments[at].state == SegmentState::Visible).then_some(at)
     }
 
-    /// Returns true if `version`, as the only version of its record, belongs in the visible
-    /// segment, and was not written after a deadline that the collection has yet to apply.
+    /// Returns true if `version`, as the only version of its record, can go straight into the
+    /// visible segment. Readers must see it, and it must not be the first write after the
+    /// collection has expired, because the old elements must be hidden before that write.
     #[inline(always)]
     fn is_plainly_visible(&self, subkey: Subkey<'_>, version: &EntryRef<'_>) -> bool {
         let written = version.original().timestamp.millis();
@@ -349,8 +364,9 @@ impl LargeCollection {
         if subkey.role == RecordRole::Ttl {
             self.ttl_record =
                 versions.iter().filter_map(|version| TtlRecord::parse(version.value?)).max();
-            // Apply the new floor now. If nobody on this node reads the key, the elements of an
-            // earlier, expired collection would otherwise still count as a key, and garbage
+            // Apply the TTL record's `floor` now. It is the time at which an earlier collection
+            // under this key expired, and hides that collection's elements. If nobody on this node
+            // reads the key, those elements would otherwise still count as a key, and garbage
             // collection would not find them.
             self.settle(self.ttl_record.unwrap_or_default().floor);
         }
@@ -391,8 +407,9 @@ impl LargeCollection {
         if !subkey.role.is_shard() || versions.len() == 1 || values.clone().count() == 1 {
             return Some(*newest);
         }
-        // If a reset has not cancelled all increments, the remaining ones keep their own timestamp
-        // and expiry.
+        // The versions may be an increment and a concurrent reset, such as a `DEL`. If increments
+        // survive the reset, take the timestamp and the expiry of the newest version that still has
+        // increments.
         let counting = values.clone().filter(|shard| is_element(subkey.role, shard.value));
         let newest = counting.max_by_key(|version| version.recency()).unwrap_or(newest);
         *merged = values
@@ -458,10 +475,11 @@ impl LargeCollection {
         }
     }
 
-    /// Applies a new range tombstone with the range `new`: makes all segments of elements internal,
-    /// and queues their records for removal.
+    /// Applies a new range tombstone, which deletes the writes in `new`. Hides all segments of
+    /// elements from readers, by making them [internal](SegmentState::Internal), and queues their
+    /// records for removal.
     ///
-    /// This takes constant time if the range covers every element. If some elements were written
+    /// This takes constant time if the range includes every element. If some elements were written
     /// concurrently with the delete, it takes a pass over all elements to restore those.
     fn apply_range_tombstone(
         &mut self,
@@ -496,7 +514,7 @@ impl LargeCollection {
         }
     }
 
-    /// Makes the record of `row` visible again, if the range tombstones do not cover all its
+    /// Makes the record of `row` visible again, unless the range tombstones have deleted all its
     /// versions.
     fn restore_survivor(&mut self, row: RowRef<'_>) {
         with_version(row, |subkey, version| {
@@ -514,7 +532,8 @@ impl LargeCollection {
         self.segments.sort_by_key(|segment| (segment.kind, segment.state));
     }
 
-    /// The cutoff at `now`: elements that were written before the cutoff are hidden.
+    /// Returns the *cutoff* at `now`: the elements that were written before the cutoff have expired
+    /// with the collection, and readers must not see them.
     #[inline]
     fn cutoff_at(&self, now: Millis) -> Millis {
         self.ttl_record.map_or(Millis(0), |ttl_record| ttl_record.cutoff(now))
@@ -526,9 +545,10 @@ impl LargeCollection {
         self.cutoff == self.cutoff_at(now)
     }
 
-    /// Moves elements between the visible and the hidden segments, to match the cutoff at `now`.
-    /// This takes constant time if the collection expires entirely, and linear time if the cutoff
-    /// falls among its elements.
+    /// Applies the collection's expiry as of `now`: moves the elements that have expired with the
+    /// collection to hidden segments, and the others to visible segments. This takes constant time
+    /// if the collection expires entirely, and linear time if only some elements were written
+    /// before the expiry.
     pub(super) fn settle(&mut self, now: Millis) {
         let cutoff = self.cutoff_at(now);
         let before = std::mem::replace(&mut self.cutoff, cutoff);
@@ -577,8 +597,10 @@ impl LargeCollection {
         self.segments.retain(|segment| !segment.tree.is_empty());
     }
 
-    /// Moves each record of a segment that is on the wrong side of the cutoff to the other segment.
-    /// `source` is a clone of the segment, so that the original can change during the loop.
+    /// Moves each record of a segment whose write time does not match the segment's state: a
+    /// visible one that was written before `cutoff` becomes hidden, and a hidden one that was
+    /// written later becomes visible. `source` is a clone of the segment, so that the original can
+    /// change during the loop.
     fn move_misplaced(&mut self, source: &Segment) {
         let mut check = |row: RowRef<'_>| {
             let state = self.state_at(row.written());
@@ -616,8 +638,9 @@ impl Default for LargeCollection {
     }
 }
 
-/// The bounds of a large collection before an edit, for a rollback. An edit only widens the bounds,
-/// so writing the old versions back does not restore them.
+/// The *bounds* of a large collection before an edit, for a rollback: its earliest and latest write
+/// times, and its *tally* of the latest write of each origin. An edit only widens the bounds, so
+/// writing the old versions back does not restore them.
 ///
 /// For example, node A undoes its write A.8 to a hash, and then deletes the hash. If the tally
 /// still included A.8, the range tombstone would name a write that nobody has made, and the commit
@@ -642,18 +665,20 @@ pub(super) enum SegmentState {
     /// counter.
     Reset,
     /// Versions that readers never see directly: TTL records, range tombstones, tombstones,
-    /// versions that a range tombstone covers, and siblings. For siblings, another segment has a
-    /// derived row.
+    /// versions that a range tombstone has deleted, and siblings. For a record with siblings,
+    /// another segment has one *derived* row with the value that readers see.
     Internal,
 }
 
-/// The rows of a large collection that have the same kind and the same state.
+/// One tree of a large collection. Its rows are all of one kind, such as hash fields, and in one
+/// [`SegmentState`], such as visible or expired.
 #[derive(Clone)]
 pub(super) struct Segment {
     pub(super) kind: PageKind,
     pub(super) state: SegmentState,
     pub(super) tree: Tree,
-    /// Maintained only while the segment's elements are visible or hidden. Otherwise it is empty.
+    /// Maintained only in the states [`SegmentState::Visible`] and [`SegmentState::Hidden`].
+    /// Otherwise it is empty.
     pub(super) summary: SegmentSummary,
 }
 
@@ -703,7 +728,8 @@ impl Segment {
     }
 
     /// Adds the page of elements in `pages`. The segment must have a [gap](Rows::has_gap_for) for
-    /// the page. Returns the copied bytes, or `None` if [`Tree::adopt`] refuses the page.
+    /// the page. Returns the copied bytes, as [`Tree::put`] does, or `None` if [`Tree::adopt`]
+    /// refuses the page.
     pub(super) fn adopt(&mut self, pages: &PageBytes<'_>) -> Option<usize> {
         let copied = self.tree.adopt(self.kind, &pages.anchor, pages.elements)?;
         Some(copied + self.summary.add_page(pages.of, pages.elements()))
@@ -756,18 +782,18 @@ impl Segment {
 pub(super) struct SegmentSummary {
     /// The secondary index: the elements that have an [`index_order`], sorted by it.
     pub(super) index: Tree,
-    /// For a stream, the range of ids in each run of its entries.
+    /// For a stream, the ranges in which the ids of its entries lie. See [`RunExtents`].
     pub(super) extents: RunExtents,
-    /// The wrapping sum of the elements' contributions to the fingerprint.
+    /// The wrapping sum of [`fingerprint_share`] over the elements, which is a hash of all of them.
     pub(super) fingerprint: u64,
     /// Number of elements that have counter shards.
     pub(super) with_shards: usize,
 }
 
 impl SegmentSummary {
-    /// Adds an element to the fingerprint and the extents, or subtracts it. Returns the element's
-    /// entry in the index, which the caller must add or remove. See [`elements::shown`] for
-    /// `increments`.
+    /// Adds an element to `fingerprint` and `extents` if `is_added` is true, and otherwise
+    /// subtracts it. Returns the element's entry in `index`, which the caller must add or remove.
+    /// See [`elements::shown`] for `increments`.
     #[inline(never)]
     fn count(
         &mut self,
@@ -809,9 +835,9 @@ impl SegmentSummary {
         })
     }
 
-    /// Subtracts an `element` of any number of rows before it is edited. `of` is `None` for a
-    /// segment without a summary. Either way, `visit` gets the old versions of the record at
-    /// `address`.
+    /// Subtracts an `element`, which may have several rows, from the summary before it is edited.
+    /// `of` is the element's type, or `None` if the segment keeps no summary. Either way, `visit`
+    /// gets the old versions of the record at `address`.
     #[inline(never)]
     fn remove_rows(
         &mut self,
@@ -824,7 +850,8 @@ impl SegmentSummary {
         self.count_element(of?, *element, false)
     }
 
-    /// Adds the element at `sort_key` after it was edited, if it still has rows.
+    /// Adds the element at `sort_key` to the summary again after it was edited, if it still has
+    /// rows.
     #[inline(never)]
     fn add_rows(
         &mut self,

@@ -18,6 +18,14 @@
 //! - A *range tombstone* deletes all elements up to certain dots with one record, as `DEL` of a
 //!   large hash does (rule "Range tombstones").
 //!
+//! # Other terms
+//!
+//! - A collection is *small* if it fits into one block of memory, and otherwise *large*.
+//! - A *row* is one version in a page, and an element's *rank* is its index in sort order.
+//! - A *segment* is one tree of a large collection, with the rows of one kind that are all visible,
+//!   all hidden, and so on.
+//! - To *settle* a collection is to work out which elements are hidden at a given time.
+//!
 //! # Files
 //!
 //! | file | subject |
@@ -73,10 +81,10 @@ use tree::Tree;
 
 /// The collections of one table; from [`Reader::collections`](crate::Reader::collections).
 pub struct Collections {
-    /// The key entries of the table, also those without a collection.
+    /// The table's hash map, including the keys without a collection.
     map: Arc<Map<Record>>,
-    /// The number of key entries with a collection, plus one during a commit. While the number is
-    /// 0, readers skip their lookups of collections.
+    /// The number of keys with a collection, plus one during a commit. While the number is 0,
+    /// readers skip their lookups of collections.
     items: AtomicUsize,
     /// Number of keys that have visible elements and no string. Keys with a string are counted in
     /// `TableMemory::strings`.
@@ -101,8 +109,8 @@ impl Collections {
         self.shown.load(Ordering::Relaxed)
     }
 
-    /// Updates the counts and the deadline index for a change of `key`. Each array describes the
-    /// key before and after the change.
+    /// Updates the counts of collections and the index of their expiry times for a change of `key`.
+    /// Each array describes the key before and after the change.
     pub(crate) fn account(
         &self,
         key: &[u8],
@@ -132,8 +140,9 @@ impl Collections {
         stats.has_visible && (stats.has_late_elements || !is_noted())
     }
 
-    /// Makes `items` non-zero until [`Collections::end_commit`], so that readers do not skip their
-    /// lookups. The commit may then update `items` before or after a collection becomes visible.
+    /// Adds 1 to `items` until [`Collections::end_commit`], because readers skip their lookups of
+    /// collections while `items` is 0. Without this, a commit would have to count a new collection
+    /// before showing it, and remove a collection before uncounting it.
     #[inline]
     pub(crate) fn begin_commit(&self) {
         self.items.store(self.items.load(Ordering::Relaxed) + 1, Ordering::Release);
@@ -144,11 +153,12 @@ impl Collections {
         self.items.store(self.items.load(Ordering::Relaxed) - 1, Ordering::Release);
     }
 
-    /// Stops counting the collection `key` as a key, if it has expired at `now`. Returns its
-    /// deadline, but only once for each expiry. Only the writer calls this.
+    /// If the collection `key` has expired at `now`, removes it from the table's count of keys.
+    /// Returns the collection's expiry time, but only in the first call for each expiry. Only the
+    /// writer calls this.
     ///
     /// `stats` and `has_string` describe the key as of the last commit. `current` returns the
-    /// collection at `now`, including the edits of an open batch.
+    /// collection at `now`, including uncommitted edits.
     pub(crate) fn note_expiry(
         &self,
         key: &[u8],
@@ -161,7 +171,7 @@ impl Collections {
         if self.deadlines.read().is_noted(key) {
             return None;
         }
-        // Check the committed statistics first, because an open batch may have overwritten the
+        // Check the committed statistics first, because uncommitted edits may have overwritten the
         // elements that were visible until the deadline.
         let had_elements = stats.has_visible && !stats.has_late_elements;
         if !had_elements && !current()?.has_hidden_elements() {
@@ -174,7 +184,8 @@ impl Collections {
         Some(deadline)
     }
 
-    /// Looks up the record that contains the collection `key`, and waits while it is busy.
+    /// Looks up the record that contains the collection `key`, and waits while the writer is
+    /// editing it in place.
     #[inline]
     fn item(&self, key: &[u8]) -> Option<Record> {
         if self.is_empty() {
@@ -232,8 +243,9 @@ impl Collections {
         next
     }
 
-    /// Returns up to `limit` collections whose deadline is `now` or earlier, in the order of their
-    /// deadlines. If `after` is given, returns only the collections that follow `after`.
+    /// Returns up to `limit` collections whose deadline (expiry time) is `now` or earlier, in the
+    /// order of their deadlines. If `after` is given, returns only the collections that follow
+    /// `after`.
     pub(crate) fn due(
         &self,
         after: Option<&DueCollection>,
@@ -243,7 +255,7 @@ impl Collections {
         self.deadlines.read().due(after, now, limit)
     }
 
-    /// Does one step of [`Tree::compact`] for the deadline index.
+    /// Does one step of [`Tree::compact`] for the index of the collections' expiry times.
     pub(crate) fn compact(&self, rank: usize, compaction: &mut Compaction) -> Option<usize> {
         self.deadlines.write().compact(rank, compaction)
     }
@@ -259,14 +271,15 @@ impl fmt::Debug for Collections {
 /// ones.
 #[derive(Default)]
 struct Deadlines {
-    /// The keys that have a deadline, sorted by it.
+    /// The keys of the collections that have an expiry time, sorted by that time.
     keys: Tree,
-    /// The keys in `keys` whose expiry was processed. They no longer count as keys.
+    /// The keys in `keys` for which [`Collections::note_expiry`] has seen that the collection has
+    /// expired. They are still stored, but no longer count as keys of the table.
     noted: BTreeSet<Box<[u8]>>,
 }
 
 impl Deadlines {
-    /// Changes the deadline of a collection.
+    /// Moves the collection `key` from the expiry time `before` to `after`. `None` means no expiry.
     fn change(&mut self, key: &[u8], before: Option<Millis>, after: Option<Millis>) {
         self.noted.remove(key);
         let sort_key = |deadline: Millis| SortKey { order: deadline.0, name: key };
@@ -302,8 +315,9 @@ impl Deadlines {
     }
 }
 
-/// Returns true if the TTL record of the collection in `record` hides an element at `now`, or will
-/// hide one at its deadline. Removing the TTL record would then make that element visible.
+/// Returns true if the collection in `record` still needs its TTL record, because that keeps
+/// readers from seeing an element that has expired at `now`, or will do so when the collection
+/// expires. Without the TTL record, that element would be visible for ever.
 pub(crate) fn hides_elements(record: &Record, now: Millis) -> bool {
     let Some(found) = Collection::at(record.clone(), now) else { return false };
     let is_ahead = found.ttl_record().is_some_and(|it| now < it.deadline);

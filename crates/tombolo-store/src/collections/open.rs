@@ -1,10 +1,11 @@
 //! A collection that the writer has opened, to read it and to edit it in place.
 //!
-//! Opening takes the collection away from readers: a small one is marked as busy and
-//! [lent](Record::lend) to the writer, and a large one is [taken](LargeSlot::take) out of its slot.
-//! Readers of that key wait until [`ClosedCollection::release`]. In between, an edit changes only
-//! the bytes of its own row. For example, `INCR c` opens `c`, overwrites a few bytes, and releases
-//! `c`, usually without an allocation.
+//! Opening takes the collection away from readers: a small one (a single block of memory) is marked
+//! as *busy*, which makes readers wait, and [lent](Record::lend) to the writer, and a large one is
+//! [taken](LargeSlot::take) out of its *slot*, the cell through which the map owns it. Readers of
+//! that key wait until [`ClosedCollection::release`]. In between, an edit changes only the bytes of
+//! its own row. For example, `INCR c` opens `c`, overwrites a few bytes, and releases `c`, usually
+//! without an allocation.
 //!
 //! A reader that got its snapshot before the opening shares the memory. The first edit then copies
 //! whatever is shared.
@@ -13,8 +14,9 @@
 //!
 //! Two kinds of clones build on this copying:
 //!
-//! - A long batch [opens a clone](OpenCollection::open_clone). The map keeps the old collection
-//!   until the commit, so no reader waits.
+//! - A long batch (many changes that readers see at once)
+//!   [opens a clone](OpenCollection::open_clone). The map keeps the old collection until the
+//!   commit, so no reader waits.
 //! - A staged transaction, which runs without the table's lock, edits a [`ClonedCollection`] so
 //!   that it can read its own writes. The table never sees that clone.
 
@@ -39,11 +41,12 @@ pub(crate) struct OpenCollection {
     /// `None` while the key has no collection. A small collection stays `Some` even if edits have
     /// removed all its rows.
     collection: Option<Collection>,
-    /// False if the collection must be settled before the next read: after the opening, and after
-    /// an edit that may have changed its type, its TTL record or its hidden elements.
+    /// False if [`Collection::settle`] must work out again what readers see, before the next read.
+    /// That is so after the opening, and after an edit that may have changed the collection's type,
+    /// its TTL record, or which elements have expired.
     is_settled: bool,
-    /// The collection's statistics as the table's totals count them, from before the edits. `None`
-    /// if the key had no collection.
+    /// The collection's statistics from before the edits, which the table's counts of keys and
+    /// bytes still include. `None` if the key had no collection.
     counted: Option<CollectionStats>,
     is_edited: bool,
     /// True if the collection is large, but its [`LargeSlot`] is not in the map yet, because it is
@@ -185,14 +188,14 @@ impl OpenCollection {
         }
     }
 
-    /// Saves the bounds of a large collection before an edit that adds `new`. Returns `None` for a
-    /// small collection.
+    /// Returns the [`UndoBounds`] of a large collection before an edit that adds `new`, for a
+    /// rollback. Returns `None` for a small collection, which has none.
     #[inline]
     pub(crate) fn bounds(&self, new: Option<&EntryRef<'_>>) -> Option<UndoBounds> {
         Some(self.parts()?.1?.bounds(new))
     }
 
-    /// Restores the bounds from before an edit that was just undone.
+    /// Restores the [`UndoBounds`] from before an edit that was just undone.
     pub(crate) fn restore(&mut self, bounds: UndoBounds) {
         self.large_mut().into_iter().for_each(|large| large.restore(bounds));
     }
@@ -201,8 +204,8 @@ impl OpenCollection {
     /// made the collection large, although it now has only its old rows again.
     ///
     /// A collection with few elements becomes small again. Otherwise a transaction that was rolled
-    /// back would leave it ten times as large, and the transaction's second run could be refused
-    /// for lack of memory.
+    /// back would leave it ten times as large, and a retry of the transaction could be refused for
+    /// lack of memory.
     pub(crate) fn restore_small(&mut self) {
         let Some((record, Some(large))) = self.parts() else { return };
         let Some(mut small) = SmallCollection::of_few_elements(record.key(), large) else {
@@ -253,7 +256,8 @@ impl OpenCollection {
             self.is_edited |= self.collection.is_some();
             return self.collection.is_some();
         }
-        // The sender's collection is large, so this one becomes large even if the page is refused.
+        // The page is one leaf of a large collection on the sender, so this collection becomes
+        // large too, even if the page is refused.
         self.is_edited = true;
         let large = match self.large_mut() {
             Some(large) => large,
@@ -264,7 +268,7 @@ impl OpenCollection {
         is_adopted
     }
 
-    /// Converts the collection to a large one in a new slot, and returns it for editing.
+    /// Converts the collection to a large one in a new [`LargeSlot`], and returns it for editing.
     #[cold]
     fn enlarge(&mut self, key: &[u8]) -> &mut LargeCollection {
         self.has_new_slot = true;
@@ -337,8 +341,8 @@ impl OpenCollection {
                 closed.replacement = shrunk.or(self.has_new_slot.then(|| Some(record.clone())));
                 closed.copied = copied;
                 let loan = Loan::Large(record, large, counted);
-                // Readers cannot find a new slot before the map has it, so the collection can go
-                // back into the slot at once.
+                // The collection's `LargeSlot` is new, and readers cannot find it before the map
+                // has it. So the collection can go back into the slot at once.
                 if self.has_new_slot { loan.end() } else { closed.loan = Some(loan) }
             }
         }
@@ -382,15 +386,15 @@ impl ClosedCollection {
         self.loan.is_some()
     }
 
-    /// Returns the collection's record for a new key entry. This is needed if the key's string has
-    /// changed, because an entry's string never changes in place.
+    /// Returns the collection's record, from which the caller builds a new entry for the map. This
+    /// is needed if the key's string has changed, because an entry's string never changes in place.
     pub(crate) fn take_record(&mut self) -> Option<Record> {
         if let Some(replacement) = self.replacement.take() {
             return replacement;
         }
         match self.loan.take()? {
-            // The lent record leaves the map while it is still busy, so waiting readers look the
-            // key up again.
+            // The record that was edited in place stays marked as busy when it leaves the map. So
+            // its waiting readers look the key up again, and find the copy.
             Loan::Small(lent) => Some(lent.copy_of_collection(None)),
             Loan::Large(record, large, counted) => {
                 self.loan = Some(Loan::Large(record.clone(), large, counted));
@@ -408,8 +412,9 @@ impl ClosedCollection {
     }
 }
 
-/// What the writer must give back to end the wait of readers: a lent record, or the content of a
-/// large collection's slot.
+/// What the writer has taken away from readers to edit it in place, and must give back to end their
+/// wait: the [lent](Record::lend) record of a small collection, or the content of a large
+/// collection's [`LargeSlot`].
 enum Loan {
     Small(Record),
     Large(Record, Arc<LargeCollection>, CollectionStats),
@@ -427,7 +432,8 @@ impl Loan {
     }
 }
 
-/// A private clone of one collection. The default has no records.
+/// A private clone of one collection, which a staged transaction edits so that it can read its own
+/// writes. The default has no records.
 #[derive(Default)]
 pub(crate) struct ClonedCollection {
     open: OpenCollection,

@@ -1,9 +1,9 @@
 //! Reads sorted rows in the same way from a small or a large collection.
 //!
-//! A small collection is one page, and a segment of a large one is a [`Tree`] of pages. [`Rows`]
-//! hides that difference: it finds the page for a sort key or a rank. A [`RowCursor`] continues
-//! from one page to the next. For example, `LRANGE q 100 199` descends the tree once for rank 100,
-//! and again only when it reaches the end of a leaf.
+//! A small collection is one page, and a large one consists of [`Tree`]s of pages. [`Rows`] hides
+//! that difference: it finds the page for a sort key or a *rank*, an element's index in sort order.
+//! A [`RowCursor`] continues from one page to the next. For example, `LRANGE q 100 199` descends
+//! the tree once for rank 100, and again only when it reaches the end of a leaf.
 //!
 //! Throughout this module, an element is represented by its first row, from which [`RowRef::rows`]
 //! reaches the others.
@@ -60,7 +60,8 @@ impl<'a> Rows<'a> {
         !matches!(self.source, RowSource::Page { bytes, .. } if !page::may_expire(bytes))
     }
 
-    /// Returns false if it is known without a search that no row is a counter shard of a field.
+    /// Returns false if it is known without a search that no row is a counter shard that holds
+    /// increments of a hash field or of a score.
     #[inline]
     pub(super) fn may_have_increments(self) -> bool {
         !matches!(self.source, RowSource::Page { bytes, .. } if !page::may_have_increments(bytes))
@@ -327,7 +328,7 @@ impl<'a> RowCursor<'a> {
 }
 
 /// The borrowed pages of a small collection or of one leaf, on their way into or out of the store.
-/// Both pages have the same anchor, and `ttl_records` is empty for a leaf.
+/// Both pages count their dots and timestamps from `anchor`, and `ttl_records` is empty for a leaf.
 #[derive(Clone, Copy)]
 pub(super) struct PageBytes<'a> {
     pub(super) anchor: Anchor,

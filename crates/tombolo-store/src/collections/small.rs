@@ -8,19 +8,20 @@
 //! head (2 bytes) | page of the TTL record | page of the elements
 //! ```
 //!
-//! Both pages use the anchor in the record's header. Readers use the pages directly. [`edit`]
-//! changes one row of a page, in place if nobody else has the record. For example, `INCR c`
-//! overwrites the few bytes of the counter's only row.
+//! Both pages count their dots and timestamps from the *anchor* in the record's header. Readers use
+//! the pages directly. [`edit`] changes one row of a page, in place if nobody else has the record.
+//! For example, `INCR c` overwrites the few bytes of the counter's only row.
 //!
-//! Invariant: the elements have one type, were all written before the deadline, and fit into
-//! [`MAX_PAGE_BYTES`] ([`MAX_SET_PAGE_BYTES`] for a set). A change that would break this returns
-//! [`NeedsLarge`], and the caller converts the collection.
+//! Invariant: the elements have one type, were all written before the *deadline* (the collection's
+//! expiry time), and fit into [`MAX_PAGE_BYTES`] ([`MAX_SET_PAGE_BYTES`] for a set). A change that
+//! would break this returns [`NeedsLarge`], and the caller converts the collection.
 //!
 //! # Irregular collections
 //!
 //! A version is *irregular* if it has a sibling, is a tombstone, or is a counter shard that was
-//! reset. Readers cannot use the ranks of a page with such versions. The same is true if the TTL
-//! record hides only some elements.
+//! reset. In a page with such versions, the nth stored element is not the nth that readers see. The
+//! same is true if the TTL record *hides* only some elements, because only those were written
+//! before the key last expired.
 //!
 //! A collection of up to [`MAX_IRREGULAR`] elements stays small even then. If the hidden elements
 //! come first, readers simply skip them. That is the case for a rate limiter, whose new counter
@@ -47,18 +48,21 @@ const MAX_PAGE_BYTES: usize = 2_048;
 /// no lookup in a set has to scan all members.
 const MAX_SET_PAGE_BYTES: usize = 8_192;
 
-/// Maximum number of elements in a small collection that has irregular versions or is partly
-/// hidden. It is also the maximum number of irregular versions.
+/// Maximum number of elements in a small collection that readers may have to unpack, because it has
+/// [irregular versions](irregular_versions), or because only some of its elements have expired. It
+/// is also the maximum number of irregular versions.
 const MAX_IRREGULAR: usize = 15;
 
-/// Length of the head. The first byte has the type in bits 0 to 2, the number of irregular versions
-/// in bits 3 to 6, and [`HAS_VISIBLE`]. The second byte is the length of the TTL record's page.
+/// Length of the *head*, the bytes before the pages of a small collection. The first byte has the
+/// type in bits 0 to 2, the number of [irregular versions](irregular_versions) in bits 3 to 6, and
+/// [`HAS_VISIBLE`]. The second byte is the length of the TTL record's page.
 const HEAD: usize = 2;
 
-/// The bit of the head which says that an element is visible, at least until the deadline.
+/// The bit of a small collection's first byte which says that readers see an element, at least
+/// until the collection expires.
 const HAS_VISIBLE: u8 = 0x80;
 
-/// The types, in the order of their numbers in the head.
+/// The types, in the order of the numbers by which a small collection's first byte names them.
 pub(super) const TYPES: [CollectionType; 6] = {
     use CollectionType::{Counter, Hash, List, Set, SortedSet, Stream};
     [Counter, Hash, SortedSet, Set, List, Stream]
@@ -104,20 +108,22 @@ impl<'a> SmallCollection<'a> {
         TYPES.get(usize::from(self.head & 7)).copied().filter(|_| !self.elements.is_empty())
     }
 
-    /// Returns the number of irregular versions.
+    /// Returns the number of *irregular* versions: siblings, tombstones, and counter shards that
+    /// were reset.
     #[inline]
     fn irregular(self) -> usize {
         usize::from(self.head >> 3 & 15)
     }
 
-    /// Returns true if an element is visible, at least until the deadline.
+    /// Returns true if an element is visible, at least until the collection expires.
     #[inline]
     pub(super) fn has_visible(self) -> bool {
         self.head & HAS_VISIBLE != 0
     }
 
     /// Returns the type of the elements if the collection is *plain*: it has no TTL record, no
-    /// expiring field and no irregular version. Readers then see every row at any time.
+    /// expiring field and no sibling, tombstone or reset counter shard. Readers then see every row
+    /// at any time.
     #[inline(always)]
     pub(super) fn plain_elements(self) -> Option<CollectionType> {
         let is_plain = self.ttl_records.is_empty() && self.irregular() == 0;
@@ -163,8 +169,9 @@ impl<'a> SmallCollection<'a> {
         self.element_type().map(|of| self.page(PageKind::Of(of)))
     }
 
-    /// Returns both pages if a sync can send them as they are: there are elements, no irregular
-    /// versions, and at most one version of the TTL record.
+    /// Returns the pages of the TTL record and of the elements, if a sync can send them as they
+    /// are. That needs at least one element, no sibling, and no tombstone or reset counter shard
+    /// among the elements.
     pub(super) fn regular_pages(self) -> Option<PageBytes<'a>> {
         let SmallCollection { anchor, ttl_records, elements, .. } = self;
         let is_regular = self.irregular() == 0 && self.page(PageKind::TtlRecord).rows() <= 1;
@@ -182,9 +189,10 @@ impl<'a> SmallCollection<'a> {
         }
     }
 
-    /// Returns the number of elements at the start of the page that `ttl_record` hides at `now`.
-    /// Returns `None` if readers must unpack the collection, because a hidden element follows a
-    /// visible one, or because a version is irregular.
+    /// Returns the number of elements at the start of the page that have expired at `now` according
+    /// to `ttl_record`. Readers can simply skip these. Returns `None` if readers must unpack the
+    /// collection instead, because an expired element follows a visible one, or because a version
+    /// is [irregular](irregular_versions).
     #[inline(always)]
     pub(super) fn hidden_prefix(
         &self,
@@ -197,7 +205,7 @@ impl<'a> SmallCollection<'a> {
             _ if self.irregular() > 0 => None,
             _ if cutoff.0 == 0 || len == 0 => Some(0),
             Some(ttl_record) if cutoff >= ttl_record.deadline => Some(len),
-            // A small collection with this many elements is never partly hidden, so the
+            // A small collection with this many elements is never partly expired, so the
             // `HAS_VISIBLE` bit tells whether all elements are visible or none.
             _ if len > MAX_IRREGULAR => Some(if self.has_visible() { 0 } else { len }),
             _ => self.prefix_before(cutoff),
@@ -239,7 +247,7 @@ impl<'a> SmallCollection<'a> {
         Some(times)
     }
 
-    /// Converts the collection to segments.
+    /// Converts the collection to the form of a large one.
     pub(super) fn to_large(self) -> LargeCollection {
         let regular_kind = self.element_type().filter(|_| self.irregular() == 0).map(PageKind::Of);
         let mut large = regular_kind
@@ -310,7 +318,7 @@ impl<'a> SmallCollection<'a> {
     }
 
     /// Converts `large` back to a small collection if it has at most [`MAX_IRREGULAR`] elements,
-    /// even if some are hidden. Unlike [`SmallCollection::of_large`], this adds the rows one by
+    /// even if some have expired. Unlike [`SmallCollection::of_large`], this adds the rows one by
     /// one, which is too slow to try after every write.
     pub(super) fn of_few_elements(key: &[u8], large: &LargeCollection) -> Option<Record> {
         let of_elements =
@@ -321,8 +329,8 @@ impl<'a> SmallCollection<'a> {
         let mut record = None;
         let elements =
             large.segments().iter().flat_map(|segment| segment.rows().all(|element| element));
-        // Skip derived rows: the siblings that they stand for are in another segment, and are added
-        // from there.
+        // Skip derived rows, which only show what readers see of siblings. The siblings themselves
+        // are in another segment, and are added from there.
         for row in elements.flat_map(|element| element.rows()).filter(|row| !row.is_derived()) {
             let stored = row.record(key);
             edit(&mut record, stored.key(), &mut Removal::These(&[]), Some(stored.entry())).ok()?;
@@ -331,14 +339,15 @@ impl<'a> SmallCollection<'a> {
     }
 
     /// Computes the [`HAS_VISIBLE`] bit after an edit, for a collection that has elements. Fails if
-    /// the collection must become large: because an element is newer than the deadline, or because
-    /// readers would have to unpack too many elements.
+    /// the collection must become large: because an element is newer than the collection's expiry
+    /// time, or because readers would have to unpack too many elements.
     #[inline(never)]
     fn check_visibility(&self, edited: &EditInfo) -> Result<bool, NeedsLarge> {
         let TtlRecord { deadline, floor, .. } = self.ttl_record().unwrap_or_default();
         let is_few = elements_in(self.elements) <= MAX_IRREGULAR;
         // Try to decide from the edit alone, without a pass over the page. The elements that the
-        // edit has not touched already satisfy the module's invariant.
+        // edit has not touched are known to be older than the deadline that applied before the
+        // edit.
         let (is_in_time, adds_visible) = match edited.change {
             EditedRecord::TtlRecord(old) => (old.deadline <= deadline && old.floor == floor, false),
             EditedRecord::Element(written) => {
@@ -381,8 +390,8 @@ fn greatest_ttl_record(first: RowRef<'_>) -> Option<TtlRecord> {
 /// What [`SmallCollection::check_visibility`] must know about an edit.
 struct EditInfo {
     change: EditedRecord,
-    /// True if the collection had more than [`MAX_IRREGULAR`] elements and was visible, which
-    /// implies that none of them was hidden.
+    /// True if the collection had more than [`MAX_IRREGULAR`] elements, and one was visible. All
+    /// were visible then, because a small collection with so many elements is never partly expired.
     had_many_visible: bool,
 }
 
@@ -402,7 +411,9 @@ fn limit(of: Option<CollectionType>) -> usize {
     })
 }
 
-/// Returns the number of irregular versions among all `versions` of one record.
+/// Returns the number of *irregular* versions among all `versions` of one record. These are the
+/// versions that readers cannot take as they are: siblings, tombstones, and counter shards that
+/// were reset. Versions of the TTL record never count.
 #[inline(always)]
 fn irregular_versions(role: RecordRole, versions: &[EntryRef<'_>]) -> usize {
     match versions {
@@ -415,13 +426,13 @@ fn irregular_versions(role: RecordRole, versions: &[EntryRef<'_>]) -> usize {
 /// Removes the versions `gone` of the record `subkey`, and adds `new`, in the small collection in
 /// `record`. `record` is `None` while the collection has no records.
 ///
-/// The edit happens in place if `record` has no other owner, and its block is large enough.
+/// The edit happens in place if `record` has no other reference, and its block is large enough.
 ///
 /// # Errors
 ///
 /// [`NeedsLarge`] if the collection must become large. `record` may or may not contain the change
-/// then, and its head may be wrong. Either way, the caller converts it, and repeats the change with
-/// the same `gone`.
+/// then, and its [`HEAD`] bytes may be wrong. Either way, the caller converts the collection, and
+/// repeats the change with the same `gone`.
 pub(crate) fn edit(
     record: &mut Option<Record>,
     subkey: Subkey<'_>,
@@ -457,8 +468,8 @@ pub(super) fn edit_record(
     if of.is_none() || of != subkey.role.of() || !new.first().is_none_or(is_plain) {
         return edit_any(record, subkey, gone, new, None).map(|()| false);
     }
-    // The fast path, for a plain collection. The head does not change, unless an old version
-    // survives as a sibling.
+    // The fast path, for a collection without expiries, siblings or tombstones. The bytes before
+    // the page do not change, unless an old version survives as a sibling.
     let placement = placement_of(HEAD..HEAD + small.elements.len(), of, true);
     let mut old_versions = OldVersions::default();
     old_versions.edit(record, &placement, subkey, gone, new)?;
@@ -537,8 +548,8 @@ fn edit_any(
     })
 }
 
-/// Returns the placement for a page of elements of the type `of`, or with `None` for the page of
-/// the TTL record.
+/// Returns the location and the growth limits of a page of elements of the type `of`, or with
+/// `None` for the page of the TTL record.
 #[inline(always)]
 fn placement_of(
     bytes: Range<usize>,
@@ -563,8 +574,9 @@ struct OldVersions {
 
 impl OldVersions {
     /// Replaces all versions of the record `subkey` by `new`, if `gone` removes all old versions.
-    /// Otherwise changes nothing, and collects the surviving versions in `kept` for a second edit.
-    /// If this fails, `gone` has not been consulted.
+    /// Otherwise changes nothing, and collects the surviving versions in `kept`, so that the caller
+    /// can write them together with `new`. After an error, `gone` has not been asked about any
+    /// version.
     #[inline(always)]
     fn edit(
         &mut self,
@@ -623,7 +635,7 @@ fn may_be_small(subkey: Subkey<'_>, new: Option<&EntryRef<'_>>) -> bool {
 }
 
 /// Rewrites the record `subkey` with both the `kept` and the `new` versions. Returns the number of
-/// irregular versions that it has then.
+/// [irregular versions](irregular_versions) that it has then.
 #[cold]
 fn write_siblings(
     record: &mut Record,
@@ -658,7 +670,8 @@ pub(super) fn create(subkey: Subkey<'_>, new: &EntryRef<'_>) -> Result<Record, N
     })
 }
 
-/// Creates the small collection `key` from `pages`, which must have no irregular version.
+/// Creates the small collection `key` from `pages`, which must have no sibling, tombstone or reset
+/// counter shard.
 pub(super) fn adopt(key: &[u8], pages: &PageBytes<'_>) -> Result<Record, NeedsLarge> {
     let PageBytes { anchor, of, ttl_records, elements } = *pages;
     if elements.len() > limit(Some(of)) {
@@ -672,8 +685,8 @@ pub(super) fn adopt(key: &[u8], pages: &PageBytes<'_>) -> Result<Record, NeedsLa
     finish(&mut record, head, &edited).map(|()| record)
 }
 
-/// Completes an edit: computes the [`HAS_VISIBLE`] bit, stores `head`, and counts the write as a
-/// use.
+/// Completes an edit: computes the [`HAS_VISIBLE`] bit, stores `head` before the pages, and raises
+/// the LFU counter for eviction.
 #[inline(always)]
 fn finish(changed: &mut Record, mut head: [u8; HEAD], edited: &EditInfo) -> Result<(), NeedsLarge> {
     let value = changed.value();

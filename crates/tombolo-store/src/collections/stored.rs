@@ -10,6 +10,9 @@
 //!
 //! [`CollectionStats`] is what the table's totals need to know about a collection. [`growth`]
 //! predicts how its size would change, for the memory limit.
+//!
+//! A large collection consists of *segments*, trees of the elements that are visible, expired, and
+//! so on (`large.rs`). A collection's *deadline* is its expiry time.
 
 use super::large::{LargeCollection, RangeDeletes, Segment, SegmentState};
 use super::open::OpenCollection;
@@ -42,14 +45,14 @@ pub enum RecordFilter {
     Counters,
 }
 
-/// The facts about a collection from which the table's totals and its deadline index are
-/// maintained.
+/// The facts about a collection from which the table maintains its counts of keys and bytes, and
+/// its index of expiry times.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct CollectionStats {
-    /// True if an element is visible, at least until the deadline.
+    /// True if an element is visible, at least until the collection expires.
     pub(super) has_visible: bool,
-    /// True if an element may have been written after the deadline. The key then still exists after
-    /// the deadline.
+    /// True if an element may have been written after the collection's expiry time, `deadline`.
+    /// Such an element does not expire with the others, so the key still exists after that time.
     pub(super) has_late_elements: bool,
     pub(super) deadline: Option<Millis>,
     pub(crate) bytes: usize,
@@ -85,15 +88,16 @@ impl CollectionStats {
 }
 
 /// The mutable cell through which a key entry owns a large collection. The lock is taken only
-/// briefly, to clone or exchange the pointer, or to settle or compact the collection.
+/// briefly, to clone or exchange the pointer, to apply the collection's expiry, or for a step of a
+/// heap compaction.
 pub(crate) struct LargeSlot(RwLock<SlotContent>);
 
 #[derive(Clone)]
 struct SlotContent {
     /// `None` while the writer has [taken](LargeSlot::take) the collection.
     large: Option<Arc<LargeCollection>>,
-    /// The statistics as of the last commit, which the table's totals count. A reader that settles
-    /// the collection does not update them.
+    /// The statistics as of the last commit, which the table's counts of keys and bytes include.
+    /// They stay the same when a reader applies the collection's expiry.
     counted: CollectionStats,
 }
 
@@ -106,7 +110,7 @@ impl LargeSlot {
     }
 
     /// Returns a record with a new slot that contains a clone of the collection in `old`, converted
-    /// to segments if it is small. Edits of the clone do not affect `old`.
+    /// to the large form if it is small. Edits of the clone do not affect `old`.
     pub(crate) fn copy(key: &[u8], old: Option<&Record>) -> Record {
         let content =
             old.and_then(LargeSlot::of).map(|slot| slot.0.read().clone()).unwrap_or_else(|| {
@@ -127,12 +131,13 @@ impl LargeSlot {
         retry(|| self.0.read().large.clone())
     }
 
-    /// Like [`LargeSlot::get`], but the snapshot is settled for `now`.
+    /// Like [`LargeSlot::get`], but the elements that have expired with the collection at `now` are
+    /// hidden in the snapshot.
     #[inline]
     pub(super) fn at(&self, now: Millis) -> Arc<LargeCollection> {
         Some(self.get()).filter(|large| large.is_settled(now)).unwrap_or_else(|| {
-            // The cutoff has changed since the last read. Settle the shared collection, so that
-            // later readers need not repeat the work.
+            // Different elements count as expired than at the last read. Update the shared
+            // collection, so that later readers need not repeat the work.
             retry(|| {
                 let mut content = self.0.write();
                 let large = content.large.as_mut()?;
@@ -150,7 +155,7 @@ impl LargeSlot {
     }
 
     /// Returns the collection to its slot, so that readers continue. `counted` are the statistics
-    /// that the table's totals now count.
+    /// that the table's counts of keys and bytes now include.
     #[inline]
     pub(super) fn put_back(&self, large: Arc<LargeCollection>, counted: CollectionStats) {
         *self.0.write() = SlotContent { large: Some(large), counted };
@@ -235,8 +240,9 @@ pub(crate) fn versions(found: &Record, subkey: Subkey<'_>, visit: &mut dyn FnMut
 }
 
 /// Predicts how many bytes the collection `found` would grow by `changes`, by applying them to a
-/// clone. Returns the growth that is certain, and separately the additional growth of the structure
-/// of its trees. A negative number means that memory is freed.
+/// clone. Returns two numbers. The first is the growth that is certain, which in a large collection
+/// is that of the rows themselves. The second is the further growth of its trees, for example by
+/// new leaves. A negative number means that memory is freed.
 pub(crate) fn growth(found: Option<Record>, changes: &[Replacement<'_>]) -> (i64, i64) {
     let bytes =
         |it: Option<&Record>| it.map_or(0, |it| CollectionStats::of_record(it).bytes as i64);
@@ -318,8 +324,8 @@ impl StoredCollection {
         self.walk_leaves(parts, after, None, visit)
     }
 
-    /// Returns the collection as one page for a sync, if it is small, has no irregular version, and
-    /// is within the size limits of the protocol.
+    /// Returns the collection as one page for a sync, if it is small, has no sibling, tombstone or
+    /// reset counter shard, and is within the size limits of the protocol.
     pub(crate) fn entire_page(record: &Record) -> Option<OutgoingPage<'_>> {
         let pages = LargeSlot::of(record)
             .is_none()
@@ -328,8 +334,9 @@ impl StoredCollection {
         page.is_within_limits().then_some(page)
     }
 
-    /// Like [`StoredCollection::walk`], but first offers each visible leaf of a large collection to
-    /// `offer`. A leaf is offered only if no other segment has a row in its range.
+    /// Like [`StoredCollection::walk`], but first passes each leaf of visible elements in a large
+    /// collection to `offer`, which may take the leaf as an entire page. A leaf is not offered if a
+    /// version that readers do not see, such as a tombstone, sorts among its elements.
     pub(crate) fn walk_leaves(
         &self,
         parts: RecordFilter,
@@ -363,8 +370,10 @@ impl StoredCollection {
     }
 }
 
-/// Returns the next leaf of the visible segment `shown`, if it can be sent as a page: the first of
-/// `cursors` is at its beginning, and no other segment has an element before its end.
+/// Returns the next leaf of `shown`, the tree of visible elements, if the walk can send that leaf
+/// as a page. `cursors` has the walk's position in each tree, and `shown` comes first. Its cursor
+/// must be at the beginning of the leaf, and no other tree may have an element left that sorts
+/// before the leaf's end.
 fn next_leaf<'a>(
     key: &'a [u8],
     shown: &Segment,
@@ -381,8 +390,9 @@ fn next_leaf<'a>(
     (is_alone && outgoing.is_within_limits()).then_some(outgoing)
 }
 
-/// Walks the `segments` of one kind for [`StoredCollection::walk_leaves`], by merging them in sort
-/// order. `offer` comes with the first segment, if that is the visible one.
+/// Walks the `segments`, the trees with rows of one kind, for [`StoredCollection::walk_leaves`], by
+/// merging them in sort order. `offer` is given only if the first segment has the visible elements,
+/// and then contains that segment and the callback.
 fn walk<'a>(
     key: &'a [u8],
     segments: &[Rows<'a>],

@@ -103,8 +103,9 @@ fn encode_anchor(anchor: Anchor) -> [[u8; 8]; 3] {
     [anchor.origin.0, anchor.seq, anchor.timestamp.0].map(u64::to_le_bytes)
 }
 
-/// Sets the anchor of a page from [`build_pages`] to the version `first`. That gives all its rows
-/// their real dots and timestamps.
+/// Gives the rows of a page from [`build_pages`] their real dots and timestamps. `first` is the
+/// version of the first row. It becomes the page's anchor, from which the other rows store only
+/// their distances.
 pub(crate) fn rebase_page(page: &mut ChunkPage, first: &EntryRef<'_>) {
     let numbers = encode_anchor(Anchor::of(first));
     page.bytes[..size_of_val(&numbers)].copy_from_slice(numbers.as_flattened());
@@ -169,9 +170,10 @@ impl<'a> IncomingPage<'a> {
         Ok(())
     }
 
-    /// Returns true if the page, whose unpacked records are `records`, may be adopted: it is
-    /// editable, has at most one version of the TTL record, and has no tombstones or reset counter
-    /// shards. Pages that this node has built itself are trusted.
+    /// Returns true if the page may be linked into a collection as it is. `records` are its
+    /// unpacked records. The page must be [editable](Page::is_editable), have at most one version
+    /// of the TTL record, and have no tombstones or reset counter shards. Pages that this node has
+    /// built itself are trusted.
     pub(super) fn is_adoptable(&self, records: &PageRecords) -> bool {
         debug_assert!(!records.are_prebuilt() || self.is_valid_for(records));
         records.are_prebuilt() || self.is_valid_for(records)
@@ -195,7 +197,9 @@ pub(super) fn subkeys_of(
     records.iter().map(|(key, entry)| (Subkey::parse(key).expect("a page has parts"), entry))
 }
 
-/// Packs `rows`, which must be in page order, into full leaves with placeholder versions.
+/// Packs the elements of a large transaction into full leaves, before the commit. `rows` must be in
+/// the order in which pages sort their elements. Their dots and timestamps are placeholders until
+/// [`rebase_page`].
 pub(crate) fn build_pages(rows: NewRows<'_, '_>) -> Vec<ChunkPage> {
     let NewRows { key, of, origin, meta, elements } = rows;
     let finish = |builder: PageBuilder| {

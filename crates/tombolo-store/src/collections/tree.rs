@@ -1,4 +1,4 @@
-//! B+ trees of pages, which also find an element by its rank.
+//! B+ trees of pages, which also find an element by its *rank*, its index in sort order.
 //!
 //! A write moves the bytes of its page, so pages must stay small, and a large collection needs
 //! many. They are the leaves of a B+ tree. Each inner node also counts the elements below each
@@ -33,8 +33,8 @@ use tombolo_data::encoding::Bytes;
 /// and its block, a full leaf takes 2 or 4 KiB.
 ///
 /// Hashes, sets and sorted sets get the larger size. Random insertions leave their leaves a third
-/// empty on average, so the fixed overhead of a leaf weighs more. Their tags also keep the search
-/// of a large leaf fast.
+/// empty on average, so the fixed overhead of a leaf weighs more. The byte of hash that they store
+/// for each element also keeps the search of a large leaf fast.
 #[inline]
 pub(super) fn leaf_limit(kind: PageKind) -> usize {
     (if kind.is_hashed() { 4_096 } else { 2_048 }) - 48
@@ -44,7 +44,7 @@ pub(super) fn leaf_limit(kind: PageKind) -> usize {
 const MAX_CHILDREN: usize = 32;
 
 /// Estimated bytes that a leaf takes in addition to its page: its slot in the parent, and the
-/// headers and the slack of its block.
+/// headers and the unused space of its block.
 const LEAF_OVERHEAD: usize = size_of::<Child>() + 108;
 
 /// A copy-on-write B+ tree of elements, in the order of their [`SortKey`]. Finding, adding or
@@ -80,8 +80,9 @@ struct LowerBound {
 }
 
 impl LowerBound {
-    /// Returns a separator just above `element`, so that the gap after it belongs to the next leaf.
-    /// `next` is the order of the element that follows.
+    /// Returns the lower bound for the leaf after the one that ends with `element`. The bound is
+    /// just above `element`, so that new elements between the two leaves go to the later leaf.
+    /// `next` is the [`SortKey::order`] of the element that follows.
     fn above(element: &RowRef<'_>, next: u64) -> LowerBound {
         match element.order() {
             order if order < next => LowerBound { order: order + 1, name: Bytes::default() },
@@ -89,9 +90,10 @@ impl LowerBound {
         }
     }
 
-    /// Returns a separator at or just below `element`, so that the gap before it belongs to the
-    /// previous leaf. `previous` is the order of the element that precedes it. The name is left out
-    /// if the orders differ.
+    /// Returns the lower bound for the leaf that begins with `element`. The bound is at or just
+    /// below `element`, so that new elements between two leaves go to the earlier leaf. `previous`
+    /// is the [`SortKey::order`] of the preceding element. If the orders differ, the bound needs no
+    /// name.
     fn at(element: &RowRef<'_>, previous: u64) -> LowerBound {
         let order = element.order();
         LowerBound {
@@ -126,7 +128,7 @@ struct TreeEdit<'p, 'f> {
     bytes: usize,
     /// Bytes of the old leaves that were copied because a snapshot shares them.
     copied: usize,
-    /// After a split, the new right sibling of the node that was just changed. The parent must
+    /// After a split, the new right neighbour of the node that was just changed. The parent must
     /// insert it.
     split: Option<Box<Child>>,
 }
@@ -263,7 +265,7 @@ impl Tree {
     /// Adds the page `bytes` as a leaf. The tree must have no element in the range of that page.
     /// Returns the copied bytes, as [`Tree::put`] does.
     ///
-    /// Returns `None`, and changes nothing, if the separator between two leaves lies within the
+    /// Returns `None`, and changes nothing, if the boundary between two leaves lies within the
     /// page's range.
     pub(super) fn adopt(&mut self, kind: PageKind, anchor: &Anchor, bytes: &[u8]) -> Option<usize> {
         let page = Page::new(kind, anchor, bytes);
@@ -291,8 +293,8 @@ impl Tree {
         Some(insertion.copied)
     }
 
-    /// Adds a level if the root was split and `split` is its new sibling. Then removes roots that
-    /// have only one child.
+    /// Adds a level if the root was split and `split` is its new right neighbour. Then removes
+    /// roots that have only one child.
     #[cold]
     fn change_root(&mut self, split: Option<Box<Child>>) {
         let Some(root) = self.root.as_mut().filter(|_| self.len > 0) else {
@@ -310,8 +312,8 @@ impl Tree {
     }
 
     /// Does one step of a heap compaction: examines up to [`MAX_CHILDREN`] leaves from the element
-    /// with `rank` on, and copies those that lie in an arena which is being emptied. Returns the
-    /// rank for the next step, or `None` at the end.
+    /// with `rank` on, and copies those that lie in a part of the heap which is being emptied.
+    /// Returns the rank for the next step, or `None` at the end.
     pub(super) fn compact(
         &mut self,
         mut rank: usize,
@@ -381,7 +383,7 @@ fn child_of(children: &[Child], sort_key: &SortKey<'_>) -> usize {
     if sort_key.order == 0 {
         return child_by_name(children, sort_key);
     }
-    // Names matter only if a separator has the same order as the sort key.
+    // Names matter only if a child's lower bound has the same `order` as the sort key.
     let at = child_by_order(children, sort_key.order);
     if children[at].low.order == sort_key.order { child_by_name(children, sort_key) } else { at }
 }
@@ -503,8 +505,8 @@ impl TreeEdit<'_, '_> {
         let length = leaf.value().len();
         let len = elements_in(leaf.value());
         let was_shared = leaf.is_shared();
-        // The first and the last leaf of a long queue fill or drain constantly. Resize them in
-        // larger steps, so that they are rarely copied.
+        // The first and the last leaf of a long list or stream fill or drain constantly. Resize
+        // them in larger steps, so that they are rarely copied.
         let share = if kind.is_queue() { self.tree_bytes / 8 } else { 0 };
         let placement = PagePlacement {
             bytes: 0..length,
@@ -551,9 +553,9 @@ impl TreeEdit<'_, '_> {
 
     /// Puts a new element into a leaf of its own, after the full `leaf` or before it.
     ///
-    /// So a list that grows at one end leaves full leaves behind, and not half-full ones. All sort
-    /// keys between the two leaves belong to the new leaf. So the new leaf also fills up if the
-    /// elements arrive in the opposite order.
+    /// A list that grows at one end then leaves full leaves behind, and not half-full ones. Later
+    /// elements that sort between the two leaves go to the new leaf. So the new leaf fills up even
+    /// if they arrive in the opposite order.
     fn add_leaf(&mut self, leaf: &mut Record, is_last: bool) {
         let RecordAddress { kind, sort_key, .. } = self.change.address;
         let mut new = self.change.to_leaf();
@@ -619,7 +621,7 @@ struct LeafInsertion<'p> {
 
 impl LeafInsertion<'_> {
     /// Inserts the leaf, whose first element has this `sort_key`, into the subtree `node`. If
-    /// `node` was split, returns its new right sibling.
+    /// `node` was split, returns its new right neighbour.
     fn below(&mut self, node: &mut TreeNode, sort_key: &SortKey<'_>) -> Option<Box<Child>> {
         let children = match node {
             TreeNode::Leaf(old) => return Some(Box::new(self.split_for_new_leaf(old, sort_key))),

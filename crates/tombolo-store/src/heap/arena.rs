@@ -112,7 +112,7 @@ impl Arena {
     }
 
     /// Returns the memory pages in the gaps between blocks to the system. Call this only for an
-    /// arena that gets no more blocks.
+    /// arena in which no further blocks will be allocated.
     pub(super) fn discard_gaps(&mut self) {
         let Mapping { start, size, .. } = *self.blocks.allocator();
         pages::split_huge(start, size);

@@ -1,5 +1,7 @@
 //! The heap of huge pages: a list of arenas, and the policy for defragmenting them.
 //!
+//! An *arena* is one mapping of memory, which is divided into blocks (`arena.rs`).
+//!
 //! Deleted records leave gaps, which larger records cannot use. For example, after nine of every
 //! ten keys are deleted, every huge page still has a few records, and no memory can go back to the
 //! system.
@@ -26,15 +28,17 @@ const HEAP_FRACTION: usize = 32;
 /// No compaction begins while the gaps take at most this many bytes.
 const MIN_GAP_BYTES: usize = 3 << 20;
 
-/// Under memory pressure, a compaction begins when gaps exceed 1/15 of the heap. A full arena can
-/// have 1/16 unused at its end, so with a lower threshold compactions would never end.
+/// While the heap exceeds its limit, a compaction begins when the gaps between blocks exceed 1/15
+/// of the heap. A full arena can have 1/16 unused at its end, so with a lower threshold compactions
+/// would never end.
 const GAP_DIVISOR_UNDER_PRESSURE: usize = 15;
 
 /// The heap *overflows* if it exceeds its limit by more than 1/14, and the gaps also exceed 1/14 of
 /// the records. Writers must then wait for the compaction.
 const OVERFLOW_DIVISOR: usize = 14;
 
-/// Without memory pressure, a compaction begins when gaps exceed 1/3 of the heap.
+/// While the heap is within its limit, a compaction begins when the gaps between blocks exceed 1/3
+/// of the heap.
 const GAP_DIVISOR: usize = 3;
 
 /// Number of size classes, one for each doubling of a block's size.
@@ -48,7 +52,7 @@ pub(super) struct Heap {
     /// The arenas that accept blocks, oldest first. A block goes to the first arena in which it
     /// fits, so gaps are filled before new memory is touched.
     open: Vec<Arena>,
-    /// The start of each open arena with its index, sorted.
+    /// The start address of each arena in `open` with its index there, sorted by address.
     by_address: Vec<(usize, usize)>,
     /// For each size class, the index of the first open arena that may have a large enough gap.
     first_fit: [usize; CLASSES],
@@ -65,11 +69,13 @@ pub(super) struct Heap {
     /// The heap is under memory pressure while its records and gaps together exceed this many
     /// bytes.
     limit: usize,
-    /// Number of times that arenas were closed.
+    /// The current *generation*: the number of times that sparse arenas were chosen for emptying.
+    /// Each generation needs one compaction.
     generation: u64,
-    /// True from the closing of arenas until a compaction has walked the tables.
+    /// True from the moment at which arenas are chosen for emptying, until a compaction has walked
+    /// the tables.
     is_due: bool,
-    /// The tasks that wait for the next generation.
+    /// The tasks that wait to run the next compaction.
     waiting: Vec<Waker>,
 }
 
@@ -173,8 +179,8 @@ impl Heap {
         }
     }
 
-    /// Frees a block. Returns its arena if that is closed and now empty, so that the caller can
-    /// unmap it after unlocking the heap.
+    /// Frees a block. Returns its arena if that arena was being emptied and has no blocks left, so
+    /// that the caller can unmap it after unlocking the heap.
     ///
     /// # Safety
     ///
@@ -207,8 +213,9 @@ impl Heap {
         self.by_address.sort_unstable();
     }
 
-    /// If the gaps exceed their threshold, closes the sparsest arenas and begins a new generation.
-    /// Returns the tasks that the caller must wake.
+    /// If the gaps between blocks exceed their threshold, moves the sparsest arenas to `closed`,
+    /// and requests a compaction to empty them. Returns the compaction tasks that the caller must
+    /// wake.
     #[inline]
     fn close_if_sparse(&mut self) -> Vec<Waker> {
         let gaps = self.touched - self.used;
@@ -224,9 +231,9 @@ impl Heap {
         std::mem::take(&mut self.waiting)
     }
 
-    /// Closes the sparsest arena, and further ones as long as their records take at most one
-    /// [`HEAP_FRACTION`] of the heap. The limit matters because moved records take their memory
-    /// twice until the compaction ends.
+    /// Moves the sparsest arena to `closed`, so that it gets no more blocks. Further arenas follow
+    /// as long as their records together take at most 1/[`HEAP_FRACTION`] of the heap. The limit
+    /// matters because moved records take their memory twice until the compaction ends.
     #[cold]
     fn close_sparsest(&mut self) {
         let mut sparsest: Vec<&Arena> = self.open.iter().collect();
@@ -253,8 +260,9 @@ impl Heap {
         self.index();
     }
 
-    /// Returns the current generation if it is later than `known_generation`. Otherwise registers
-    /// `task` to be woken when the next generation begins.
+    /// Checks if a new compaction is needed. Returns the current `generation`, which numbers the
+    /// compactions, if it is later than `known_generation`. Otherwise registers `task` to be woken
+    /// when the next one is needed.
     pub(super) fn generation_after(&mut self, known_generation: u64, task: &Waker) -> Option<u64> {
         if self.generation == known_generation
             && !self.waiting.iter().any(|known| known.will_wake(task))
@@ -264,8 +272,9 @@ impl Heap {
         Some(self.generation).filter(|generation| *generation > known_generation)
     }
 
-    /// Ends a generation after a compaction has walked the tables. Returns the empty arenas for the
-    /// caller to drop, and the tasks to wake if another generation begins at once.
+    /// Ends the compaction with the number `generation`, after it has walked the tables. Returns
+    /// the emptied arenas for the caller to drop, and the tasks to wake if another compaction is
+    /// needed at once.
     pub(super) fn end_generation(&mut self, generation: u64) -> (Vec<Arena>, Vec<Waker>) {
         // A process may run several nodes, each with its own compaction. If the generation has
         // advanced, another node's compaction has already ended this one.
@@ -280,7 +289,7 @@ impl Heap {
         (emptied, self.close_if_sparse())
     }
 
-    /// Returns the addresses of the closed arenas, sorted.
+    /// Returns the addresses of the arenas that are being emptied, sorted.
     pub(super) fn closed(&self) -> Vec<Range<usize>> {
         self.closed.iter().map(Arena::addresses).collect()
     }

@@ -1,5 +1,6 @@
-//! Defragmentation of the heap: a walk over all tables that replaces each record in a closed arena
-//! by a copy.
+//! Defragmentation of the heap: a walk over all tables that replaces each record in a *closed*
+//! arena by a copy. An arena is one mapping of memory. The heap closes a sparsely used arena to new
+//! blocks in order to empty it, and the other arenas are *open*.
 //!
 //! The heap knows which arenas it wants to empty, but not who points to their blocks. So each node
 //! runs a task that awaits [`Compaction::next`], passes the result to `ConcurrentStore::compact` of
@@ -25,7 +26,7 @@ pub(crate) fn is_compacting() -> bool {
 /// it, which returns the emptied arenas to the system.
 pub struct Compaction {
     generation: u64,
-    /// The addresses of the closed arenas, sorted.
+    /// The addresses of the arenas that this compaction empties, sorted.
     closed: Vec<Range<usize>>,
     /// Size of the heap at the beginning, in bytes.
     footprint: usize,
@@ -67,8 +68,8 @@ impl Compaction {
             || grown as u128 * self.blocks as u128 > allowed as u128 * self.examined as u128
     }
 
-    /// Returns true if `block` lies in a closed arena, and must be replaced by a copy. Also counts
-    /// the block as examined.
+    /// Returns true if `block` lies in an arena that this compaction empties, and must be replaced
+    /// by a copy. Also counts the block as examined.
     pub(crate) fn moves<T>(&mut self, block: *const T) -> bool {
         self.examined += 1;
         let index = self.closed.partition_point(|arena| arena.end <= block.addr());

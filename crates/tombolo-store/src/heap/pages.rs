@@ -142,8 +142,8 @@ pub(super) unsafe fn unmap_huge(start: *mut u8, size: usize) {
 }
 
 /// Makes the system allocator return its free pages to the system. This concerns all memory of the
-/// process except records. It takes about a millisecond for each 10 MB, during which other threads
-/// may have to wait for memory.
+/// process except the tables' records, which have their own heap. It takes about a millisecond for
+/// each 10 MB, during which other threads may have to wait for memory.
 pub fn trim_elsewhere() {
     // glibc keeps free pages unless it is asked to trim.
     #[cfg(target_env = "gnu")]

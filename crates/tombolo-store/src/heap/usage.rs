@@ -80,8 +80,8 @@ pub(super) fn count_freed(layout: Layout) {
     RECORD_BYTES.fetch_sub(gross_size(layout), Relaxed);
 }
 
-/// Bytes that a block takes in the heap. Both allocators put 8 bytes before a block, and round
-/// blocks up to multiples of 16.
+/// Bytes that a block takes in the heap. Both `dlmalloc` and the system allocator put 8 bytes
+/// before a block, and round blocks up to multiples of 16.
 pub(super) fn gross_size(layout: Layout) -> usize {
     (layout.size() + 8).next_multiple_of(16)
 }
@@ -112,8 +112,8 @@ impl CountedSystem {
     /// limit, or larger than 4 MiB.
     pub fn fit(limit: u64, threads: usize) {
         let arenas = 2 * threads.min(256) as i32 + 1;
-        // Each arena of glibc keeps up to twice this size of free memory at its end, which no trim
-        // returns.
+        // Each of glibc's heaps keeps up to twice `mapped_from` bytes of free memory at its end,
+        // which `malloc_trim` does not return.
         let mapped_from = (limit / 256).clamp(256 << 10, 4 << 20);
         super::pages::tune_elsewhere(arenas, mapped_from as i32);
     }

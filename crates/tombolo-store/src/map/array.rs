@@ -3,8 +3,11 @@
 //! As in SwissTable, each slot has a *tag*: one byte of its item's hash. A group stores its seven
 //! tags in one word, followed by its seven pointers, and fills exactly one cache line. A search
 //! compares all tags at once, and follows only the pointers whose tag matches. If the item is not
-//! in its home group, the search continues with the next group, and ends at a group that has an
-//! empty slot.
+//! in its *home group*, which its hash selects, the search continues with the next group, and ends
+//! at a group that has an empty slot.
+//!
+//! A slot without an item is *empty* or *freed*. A freed slot is what SwissTable calls a tombstone:
+//! it can be reused, but does not end a search.
 //!
 //! Invariant: some slots are always empty, so every search ends. The caller ensures that by staying
 //! within [`SlotArray::capacity`]. This module never dereferences the pointers in the slots.
@@ -69,16 +72,16 @@ impl<P> SlotArray<P> {
         size_of_val(&*self.groups)
     }
 
-    /// Returns the number of slots that may be occupied or freed, about three quarters of all. The
-    /// rest must stay empty, so that searches end. At this load, almost every item lies in its home
-    /// group.
+    /// Returns the number of slots that may have an item or be [`FREED`], about three quarters of
+    /// all. The rest must stay empty, so that searches end. At this load, almost every item lies in
+    /// the group at which its search begins.
     pub(super) fn capacity(&self) -> usize {
         let slots = self.groups.len() * GROUP_SLOTS;
         slots - slots.div_ceil(4)
     }
 
-    /// Finds the item with this `hash` for which `matches` returns true. `load` reads a slot:
-    /// readers protect the pointer, and the writer need not.
+    /// Finds the item with this `hash` for which `matches` returns true. `load` reads a slot. A
+    /// reader's `load` must keep the item from being freed, whereas the writer's is a plain load.
     #[inline]
     pub(super) fn find(
         &self,
@@ -111,24 +114,24 @@ impl<P> SlotArray<P> {
         prefetch_line(&raw const self.groups[self.home_group(hash)]);
     }
 
-    /// Prefetches the first four cache lines of each item in the home group whose tag matches the
-    /// hash.
+    /// Prefetches the first four cache lines of the items that probably have this hash: those with
+    /// a matching tag byte, in the group at which the search begins.
     #[inline]
     pub(super) fn prefetch_items(&self, hash: u64) {
         let Group { tags, slots } = &self.groups[self.home_group(hash)];
         for slot in marked_slots(matching_bytes(tags.load(Ordering::Relaxed), tag_of(hash))) {
             let item = slots[slot].load(Ordering::Relaxed).cast::<u8>();
-            // The value is needed too, because a write hashes the old value for the table's
-            // fingerprint. A record of 150 bytes may span four lines, because it can begin anywhere
-            // in the first.
+            // The value is needed too, because a write hashes the old value to update the hash of
+            // the table's content. A record of 150 bytes may span four lines, because it can begin
+            // anywhere in the first.
             for line in 0..4 {
                 prefetch_line(item.wrapping_add(line * CACHE_LINE));
             }
         }
     }
 
-    /// Adds an item that is not in the map. Returns true if its slot was empty before, not just
-    /// freed.
+    /// Adds an item that is not in the map. Returns true if its slot was [`EMPTY`] before, and
+    /// false if it was [`FREED`].
     pub(super) fn put(&self, hash: u64, item: NonNull<P>) -> bool {
         let mut group = self.home_group(hash);
         loop {
@@ -151,7 +154,8 @@ impl<P> SlotArray<P> {
         self.groups[group].slots[slot].store(item.as_ptr(), Ordering::Release);
     }
 
-    /// Removes an item. Returns true if its slot is empty afterwards, not just freed.
+    /// Removes an item. Returns true if its slot is [`EMPTY`] afterwards, and false if it is only
+    /// [`FREED`], because searches must continue past it.
     pub(super) fn remove(&self, SlotIndex { group, slot }: SlotIndex) -> bool {
         let Group { tags, slots } = &self.groups[group];
         let before = tags.load(Ordering::Relaxed);
@@ -207,8 +211,9 @@ impl<P> SlotArray<P> {
     }
 }
 
-/// The tag of an item. It consists of hash bits that do not select the group, unless there are
-/// billions of groups.
+/// Returns the *tag* of an item, the byte of its hash that a search compares before it follows the
+/// item's pointer. These hash bits do not also select the group, unless there are billions of
+/// groups.
 #[inline]
 fn tag_of(hash: u64) -> u8 {
     ((hash >> 24) as u8).max(FREED + 1)

@@ -8,6 +8,10 @@
 //! looks items up through the resulting [`PinnedMap`]. The map is divided into shards, each an
 //! open-addressing array of pointers (`array.rs`) that grows separately.
 //!
+//! A *pin* is a guard that keeps the items which a reader finds from being freed. A *walk* iterates
+//! over the map in short *steps*. It meets the keys in the order of their *positions*, which are
+//! derived from their hashes (`order.rs`).
+//!
 //! # Safety
 //!
 //! Removed items are freed by deferred reclamation, with the crate `seize`. For example, a reader
@@ -45,9 +49,9 @@ use std::mem::ManuallyDrop;
 use std::ops::Deref;
 use std::ptr::{NonNull, null_mut};
 
-/// Number of low bits that are dropped from a position to make a scan cursor. Positions have 63
-/// bits, so cursors have 50. Callers can add two flag bits, and the result is still exact in
-/// clients that parse numbers as 64-bit floats.
+/// Number of low bits that are dropped from a key's position (its place in the order of a walk) to
+/// make a scan cursor. Positions have 63 bits, so cursors have 50. Callers can add two flag bits,
+/// and the result is still exact in clients that parse numbers as 64-bit floats.
 pub(crate) const CURSOR_SHIFT: u32 = 13;
 
 /// Number of keys or items that are prefetched together.
@@ -74,7 +78,8 @@ pub(crate) unsafe trait MapItem: Send + Sync + Sized {
 
     /// Returns the item that readers see in place of this item, or `None` if they must see none.
     /// The result must be `self`, or an item with the same key that `self` owns. The writer always
-    /// gets `self`.
+    /// gets `self`. For example, during a commit of several keys, a placeholder shows either the
+    /// old or the new content of its key.
     fn shown(&self) -> Option<&Self> {
         Some(self)
     }
@@ -94,8 +99,9 @@ pub(crate) unsafe trait MapItem: Send + Sync + Sized {
     /// results for one pointer, at most one may be dropped, after the last use of the others.
     unsafe fn from_raw(raw: NonNull<Self::Target>) -> Self;
 
-    /// Returns true if `into_raw` has marked this pointer. [`PinnedMap::step_among`] selects items
-    /// by their marks, without accessing their memory.
+    /// Returns true if `into_raw` has set a tag bit in this pointer, as it does for the record of a
+    /// collection. [`PinnedMap::step_among`] selects items by that bit, without accessing their
+    /// memory.
     fn is_marked(_raw: NonNull<Self::Target>) -> bool {
         false
     }
@@ -165,7 +171,7 @@ type Shard<T> = AtomicPtr<SlotArray<<T as MapItem>::Target>>;
 /// One step of a walk over a map. A step covers a bounded number of slots, however large the map
 /// is.
 pub(crate) struct WalkStep<I> {
-    /// The items with their positions, in no order.
+    /// The items with their positions in the order of the walk. They are not sorted.
     pub(crate) items: I,
     /// The position at which the next step begins, or `None` at the end of the map.
     pub(crate) next: Option<u64>,
@@ -233,9 +239,9 @@ impl<T: MapItem> Map<T> {
         PinnedMap { map: self, guard: self.collector.enter() }
     }
 
-    /// Picks a random item: `random` selects the first candidate, and further ones follow while
-    /// `pick` returns `None`. Each item that `counts` accepts has about the same chance. Returns
-    /// the result of `pick`.
+    /// Picks an item at random, and returns the result of `pick` for it. Only items for which
+    /// `counts` returns true are candidates, each with about the same chance. `random` selects the
+    /// first candidate. While `pick` returns `None`, the search continues with the next candidate.
     ///
     /// After each step without a result, `may_go_on` gets the number of items that the step has
     /// passed. If it returns false, the search ends without a result.
@@ -288,8 +294,9 @@ impl<T: MapItem> Map<T> {
         let (last, hashes) = if groups <= self.step {
             (from | shard, (0, u64::MAX))
         } else {
-            // The shard needs several steps. A step must end within its part of the shard, because
-            // only the hashes of one part are adjacent in the array (see `order.rs`).
+            // The shard needs several steps. A walk jumps between the 64 *parts* of a shard (see
+            // `order.rs`). A step must end within one part, because only there do consecutive
+            // positions lie next to each other in the array.
             let length = (shard / groups).saturating_mul(self.step) | ((1 << CURSOR_SHIFT) - 1);
             let last = from.saturating_add(length).min(from | shard >> PART_BITS);
             let within = |position| self.array_hash(self.order.hash_at(position));
@@ -390,8 +397,9 @@ impl<T: MapItem> PinnedMap<'_, T> {
         }
     }
 
-    /// Rounds `position` down to the beginning of a step: the start of its shard, or in a larger
-    /// shard the start of its part. In a very large shard, returns `position` itself.
+    /// Rounds `position` down to where a step of a walk begins. A small shard is one step, so that
+    /// is the start of the shard. In a larger shard, it is the start of one of the shard's 64
+    /// parts. In a very large shard, returns `position` itself.
     fn begin_of_step(&self, position: u64) -> u64 {
         let shard = u64::MAX.checked_shr(self.map.shard_bits).unwrap_or(0);
         let groups = self.array(self.map.shard_of(position)).map_or(1, SlotArray::groups) as u64;
@@ -444,7 +452,8 @@ impl<T: MapItem> PinnedMap<'_, T> {
 struct SlotCounts {
     /// Slots with an item.
     items: usize,
-    /// Slots that are not empty: those with an item, and freed ones.
+    /// Slots that do not end a search: those with an item, and those whose item was removed but
+    /// that are only marked as freed.
     used: usize,
 }
 
@@ -557,9 +566,9 @@ impl<T: MapItem> MapWriter<T> {
         let (groups, capacity) =
             self.array(shard).map_or((0, 0), |now| (now.groups(), now.capacity()));
         if used >= capacity {
-            // If many of the used slots are only freed ones, rehashing into an array of the same
-            // size is enough. Each shard grows by a different factor, so that the shards of a
-            // growing table do not all rehash at the same time.
+            // If many of the used slots have no item, and are only marked as freed, rehashing into
+            // an array of the same size is enough. Each shard grows by a different factor, so that
+            // the shards of a growing table do not all rehash at the same time.
             let more = groups.div_ceil(4) + groups * (shard % 8) / 16;
             let crowded = items * 4 >= capacity * 3;
             self.move_to(shard, if crowded { (groups + more).max(1) } else { groups });
@@ -599,8 +608,8 @@ impl<T: MapItem> MapWriter<T> {
         }
     }
 
-    /// Frees all items that were removed so far, even if other threads removed them. If readers are
-    /// pinned, the last of them frees the items when it finishes.
+    /// Frees all items that were removed so far, even if other threads removed them. If readers
+    /// still have a [pin](Map::pin), the last of them frees the items when it drops its pin.
     pub(crate) fn free_removed(&mut self) {
         // SAFETY: The list only ever gets the collector of this map.
         unsafe { self.retired.flush(&self.map.collector) };

@@ -2,13 +2,16 @@
 //!
 //! Both depend only on the seed, and not on the size of the map. So a client can begin a `SCAN` on
 //! node A and continue it on node B, if both nodes use the same seed.
+//!
+//! A *walk* is an iteration over the map, and a key's *position* is its place in the order of a
+//! walk. Each shard of the map is divided into 64 *parts*, which are ranges of hashes.
 
 use foldhash::SharedSeed;
 use foldhash::fast::FoldHasher;
 use std::hash::{Hash, Hasher};
 
-/// Every key has a position below this number. Scan cursors are derived from positions and are
-/// passed between releases, so the number must not change.
+/// Every key has a position (its place in the order of a walk) below this number. Scan cursors are
+/// derived from positions and are passed between releases, so the number must not change.
 pub(crate) const POSITIONS: u64 = 1 << 63;
 
 /// Number of hash bits, after those of the shard, that select one *part* of the shard.
@@ -16,8 +19,9 @@ pub(super) const PART_BITS: u32 = 6;
 
 const PARTS: u64 = 1 << PART_BITS;
 
-/// A walk jumps this many parts ahead, modulo [`PARTS`]. The ratio of the two is near the golden
-/// ratio, which spreads consecutive parts evenly over the shard.
+/// After one part of a shard, a walk continues this many parts further on, modulo [`PARTS`]. The
+/// ratio of the two numbers is near the golden ratio, which spreads the visited parts evenly over
+/// the shard.
 const STRIDE: u64 = 39;
 
 /// The inverse of [`STRIDE`] modulo [`PARTS`].
@@ -34,7 +38,7 @@ const _: () = assert!(STRIDE * INVERSE % PARTS == 1);
 pub(super) struct HashOrder {
     seed: u64,
     shared: SharedSeed,
-    /// Number of hash bits below those that select the part.
+    /// Number of hash bits below those that select the shard and the part of the shard.
     shift: u32,
 }
 

@@ -1,5 +1,8 @@
 //! The items and slot arrays that the writer has removed, and that readers may still be using.
 //!
+//! Such pointers are *retired*. A reader is *pinned* while it may follow the map's pointers. To
+//! *flush* retired pointers is to hand them to the collector for freeing.
+//!
 //! The collector (`seize`) frees a pointer once no reader can hold it. Asking the collector costs a
 //! system call that interrupts the other processors, so pointers are passed to it in batches.
 //!
@@ -24,7 +27,8 @@ use super::array::SlotArray;
 use crate::sync::{BATCH_LENGTH, Collector, flush_thread};
 use std::ptr::{NonNull, dangling_mut};
 
-/// Bytes of retired memory from which the list is flushed, however few pointers it has.
+/// Once the removed items in a [`RetiredList`] own this many bytes, they are passed to the
+/// collector for freeing, however few they are.
 const MAX_BYTES: usize = 512 << 10;
 
 /// A pointer that the map has owned, and that new readers cannot find any more.
@@ -38,7 +42,8 @@ pub(super) enum Retired<T: MapItem> {
 // SAFETY: The pointer owns an item or an array, and both may be dropped on any thread.
 unsafe impl<T: MapItem> Send for Retired<T> {}
 
-/// The retired pointers of one map that have not been passed to its collector yet.
+/// The pointers that the writer has removed from one map, and has not yet passed to the collector,
+/// which frees them once no reader can use them.
 pub(super) struct RetiredList<T: MapItem> {
     pointers: Vec<Retired<T>>,
     /// An upper estimate of the memory that dropping `pointers` frees.

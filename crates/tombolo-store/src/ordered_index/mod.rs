@@ -11,10 +11,11 @@
 //! time, and finds the next one by a new search from the root. So it never depends on a node that
 //! the writer removes.
 //!
-//! Invariant: a reader neither misses nor repeats a key that stays in the table. Every slot in the
-//! tree stands for a range of keys. A reader takes from a leaf only the keys in that range, and
-//! continues where the range ends. A replaced node is never changed, so a reader that still has the
-//! old parent finds all keys that existed when it began. It may miss keys that were added since.
+//! Invariant: a reader neither misses nor repeats a key that stays in the table. Every *slot*, the
+//! atomic pointer to a node, stands for a range of keys. A reader takes from a leaf only the keys
+//! in that range, and continues where the range ends. A replaced node is never changed, so a reader
+//! that still has the old parent finds all keys that existed when it began. It may miss keys that
+//! were added since.
 //!
 //! # Prefix compression
 //!
@@ -73,7 +74,8 @@ impl OrderedIndex {
         }
     }
 
-    /// Passes the keys from `from` to `to` to `visit`, as consecutive runs in ascending order.
+    /// Passes the keys from `from` to `to` to `visit`, in ascending order, as one [`KeyRun`] for
+    /// each leaf.
     pub(crate) fn ascend(
         &self,
         from: Bound<&[u8]>,
@@ -97,8 +99,8 @@ impl OrderedIndex {
         }
     }
 
-    /// Passes the keys from `to` down to `from` to `visit`, as consecutive runs. Each run is in
-    /// ascending order and has to be read from its end.
+    /// Passes the keys from `to` down to `from` to `visit`, as one [`KeyRun`] for each leaf. Each
+    /// run is in ascending order and has to be read from its end.
     pub(crate) fn descend(
         &self,
         from: Bound<&[u8]>,
@@ -264,7 +266,8 @@ fn is_past(key: &[u8], to: Bound<&[u8]>) -> bool {
     }
 }
 
-/// True if `from` may admit keys below `key`.
+/// Returns true if the lower bound `from` may allow keys below `key`, so that a descending read
+/// must continue.
 fn is_past_start(key: &[u8], from: Bound<&[u8]>) -> bool {
     match from {
         Bound::Unbounded => true,
@@ -359,7 +362,8 @@ fn put_inner(slot: &ArcSwap<IndexNode>, new: Inner) -> InsertResult {
     InsertResult::Split(half(lows, children), low.first_key(), half(others_lows, others))
 }
 
-/// Removes a key below this slot. A child may become empty; then a neighbour takes over its range.
+/// Removes a key from the subtree that `slot` points to. A child may become empty; then a neighbour
+/// takes over its range.
 fn remove(slot: &ArcSwap<IndexNode>, key: &[u8]) {
     let node = slot.load();
     match &**node {
@@ -462,7 +466,8 @@ impl OffsetWidth {
     }
 }
 
-/// A borrowed range of sorted keys. Taking a part of it does not touch the keys' memory.
+/// A *run*: some consecutive keys of one node, borrowed as their common prefix and their suffixes.
+/// Taking a part of a run does not touch the keys' memory.
 #[derive(Clone, Copy)]
 pub(crate) struct KeyRun<'a> {
     prefix: &'a [u8],

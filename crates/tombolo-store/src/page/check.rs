@@ -5,8 +5,9 @@
 //! page passes two checks:
 //!
 //! - [`Page::check`] verifies the structure. After that, reading any row cannot panic.
-//! - [`Page::is_editable`] verifies what edits rely on: the elements are sorted, the tags and the
-//!   header agree with them, and packing each row again gives the same bytes.
+//! - [`Page::is_editable`] verifies what edits rely on: the elements are sorted, the hash bytes in
+//!   the directory and the flags in the header agree with them, and packing each row again gives
+//!   the same bytes.
 //!
 //! A page that passes only the first check cannot be linked into a collection as it is (*adopted*),
 //! but is still usable: its records are merged one by one.
@@ -95,7 +96,7 @@ impl<'a> Page<'a> {
     }
 }
 
-/// Returns the number of rows in `cell`, if all are well-formed.
+/// Returns the number of rows in `cell`, the bytes of one element, if all rows are well-formed.
 #[inline]
 fn check_cell(bases: PageBases<'_>, cell: &[u8]) -> Option<usize> {
     let [SEVERAL, rows @ ..] = cell else { return check_row(bases, cell).map(|()| 1) };
@@ -109,7 +110,8 @@ fn check_cell(bases: PageBases<'_>, cell: &[u8]) -> Option<usize> {
     Some(count)
 }
 
-/// Returns `None` if the row is malformed, or is a derived row, which no peer may send.
+/// Returns `None` if the row is malformed. A row with the flag [`DERIVED`] is refused too: a node
+/// computes such rows from siblings for its own readers, and never sends them.
 #[inline]
 fn check_row(bases: PageBases<'_>, row: &[u8]) -> Option<()> {
     let (&first, mut rest) = row.split_first()?;

@@ -1,5 +1,11 @@
 //! Edits of a page in place, and the construction of new pages.
 //!
+//! The terms are those of `page/mod.rs` and `page/row.rs`. A *row* is one version, a *cell* has the
+//! rows of one element, and a *rank* is an element's index in sort order. The *directory* at the
+//! end of a page has the cells' offsets and *tags*, which are bytes of their names' hashes. Rows
+//! store their numbers as distances from the page's *anchor* and *base*. *Marks* are a row's
+//! optional fields, such as an expiry.
+//!
 //! # Editing
 //!
 //! A write should not have to decode and rebuild its page. Suppose that `HSET h f 2` overwrites a
@@ -48,8 +54,8 @@ pub(crate) struct PagePlacement {
     /// True for the leaf of a tree. A leaf with only one element may exceed `limit`, because it
     /// cannot be split.
     pub(crate) is_leaf: bool,
-    /// True if no other page in the same record shares the anchor, so that the edit may change the
-    /// anchor.
+    /// True if the edit may change the record's [`Anchor`], from which rows count their dots and
+    /// timestamps. That is so if the record contains no other page.
     pub(crate) owns_anchor: bool,
     /// The granularity in bytes with which the record's block grows and shrinks. See
     /// [`Record::resize`].
@@ -58,16 +64,17 @@ pub(crate) struct PagePlacement {
     pub(crate) step_at_ends: usize,
 }
 
-/// The error for an edit that would make its page too long. It contains the rank of the edited
-/// element, so that the caller can choose where to split.
+/// The error for an edit that would make its page too long. It contains the index of the edited
+/// element in the page, so that the caller can choose where to split.
 #[derive(Debug)]
 pub(crate) struct PageFull(pub(crate) SearchResult);
 
 /// The old content of the element that an edit is about to change.
 #[derive(Clone, Copy)]
 pub(crate) enum OldElement<'a> {
-    /// The usual case: the element is just this version of the edited record, and is neither
-    /// derived nor a counter shard of a field.
+    /// The usual case: the element consists only of this one version of the edited record. The
+    /// version was not computed from siblings, and is not a counter shard with increments of a
+    /// field or a score.
     Version(&'a EntryRef<'a>),
     /// Any other case: the first row of the element. Some rows may belong to other records of the
     /// same element.
@@ -140,8 +147,9 @@ fn edit_as(
         }
         return Ok(());
     };
-    // If the page has only this row, as most counters do, make the new version the anchor. The row
-    // then stays short however often it is overwritten.
+    // If the page has only this row, as most counters do, make the new version the page's anchor.
+    // The row stores its dot and timestamp as distances from the anchor, so it stays short however
+    // often it is overwritten.
     let is_only_row = page.len == 1 && placement.owns_anchor;
     let anchor = if is_only_row { Anchor::of(new) } else { *page.bases.anchor };
     let keeps_marks = new.meta.owner == owner && is_usual(page.bases.anchor.origin, change, new);
@@ -184,7 +192,7 @@ fn offer_old(old: RowRef<'_>, visit: OnOldElement<'_, '_>) -> bool {
     }
 }
 
-/// The general case of [`edit`], which rewrites the element's entire cell. `found` is the result of
+/// The general case of [`edit`], which rewrites all rows of the element. `found` is the result of
 /// the search for the element.
 #[inline(never)]
 fn edit_rows(
@@ -225,8 +233,9 @@ fn edit_rows(
     Ok(())
 }
 
-/// Builds a cell from the rows of `change`, and the rows of the element's other records in the
-/// `old` cell. Returns `None` if a new row refers to an incarnation that `bases` do not list.
+/// Returns the new bytes of an element: the rows of `change`, and those rows in the `old` bytes
+/// that belong to the element's other records. Returns `None` if a new row refers to an incarnation
+/// that the page does not list.
 #[inline(never)]
 fn cell_with(bases: PageBases<'_>, old: &[u8], change: &RecordChange<'_>) -> Option<Vec<u8>> {
     let is_other = |row: &&[u8]| !RowRef::first_in(bases, row).is_of(change.address);
@@ -312,7 +321,8 @@ fn write<'r>(target: &'r mut [u8], piece: &[u8]) -> &'r mut [u8] {
     rest
 }
 
-/// The replacement, insertion or removal of one cell. Offsets count from the start of the page.
+/// The replacement, insertion or removal of one *cell*, the bytes of one element in a page. Offsets
+/// count from the start of the page.
 #[derive(Clone, Copy)]
 struct Splice {
     rank: usize,
@@ -325,7 +335,7 @@ struct Splice {
     added: isize,
     /// The number of elements afterwards.
     elements: usize,
-    /// The old offset of the directory.
+    /// The offset of the page's directory, which follows the cells, before the change.
     directory: usize,
     has_tags: bool,
 }
@@ -392,8 +402,9 @@ impl Splice {
         write(write(write(write(&mut page[self.start..], first), second), third), fourth);
     }
 
-    /// Resizes the cell, and returns the record's value from the start of the page on. `tag` is
-    /// used only if an element is added.
+    /// Resizes the element's bytes in the page, and returns the record's value from the start of
+    /// the page on. `tag` is the element's hash byte for the directory, and is used only if the
+    /// element is new.
     #[inline(always)]
     fn prepare<'r>(
         self,
@@ -467,11 +478,11 @@ impl Splice {
 pub(crate) struct PageBuilder {
     kind: PageKind,
     anchor: Anchor,
-    /// The page's base, followed by its list of incarnations.
+    /// The page's [base](PageBases::base), followed by its list of incarnations.
     numbers: Vec<u8>,
     flags: u16,
     cells: Vec<u8>,
-    /// The end of each cell in `cells`.
+    /// The offset in `cells` at which each element ends.
     ends: Vec<usize>,
     tags: Vec<u8>,
 }
@@ -482,7 +493,8 @@ impl PageBuilder {
         PageBuilder { kind, anchor, numbers, flags: 0, cells: vec![], ends: vec![], tags: vec![] }
     }
 
-    /// Returns an empty builder with the anchor and the base of `page`, which must have elements.
+    /// Returns an empty builder whose rows count from the same numbers (anchor and base) as those
+    /// of `page`, so that rows can be copied unchanged. `page` must have elements.
     pub(crate) fn like(page: &Page<'_>) -> PageBuilder {
         let PageBases { kind, anchor, .. } = page.bases;
         let mut builder = PageBuilder::new(kind, *anchor, page.bases.base());
@@ -492,8 +504,9 @@ impl PageBuilder {
         builder
     }
 
-    /// Returns a builder whose first element and anchor are the one version of `change`. `capacity`
-    /// is the expected size of the page in bytes.
+    /// Returns a builder whose first element is the record of `change`, which must have one
+    /// version. That version also becomes the page's [`Anchor`]. `capacity` is the expected size of
+    /// the page in bytes.
     pub(crate) fn beginning_with(change: &RecordChange<'_>, capacity: usize) -> PageBuilder {
         let anchor = Anchor::of(&change.versions[0]);
         let mut builder =
@@ -527,9 +540,10 @@ impl PageBuilder {
     /// be empty.
     pub(crate) fn part_of(page: &Page<'_>, ranks: Range<usize>) -> Record {
         let mut builder = PageBuilder::like(page);
-        // The entries of an index are sorted by their `order`, so taking the first entry as the new
-        // base makes the stored distances short again. In other pages, the rank says nothing about
-        // the versions, so the old anchor is as good as any.
+        // Rows store their numbers as distances from the page's base and anchor. The entries of an
+        // index are sorted by their `order`, so taking the first entry as the new base makes the
+        // distances short again. Other pages are not sorted by dot or timestamp, so their old
+        // anchor is as good as any.
         if builder.kind == PageKind::Index && ranks.start > 0 {
             let first = page.row(ranks.start);
             let anchor = Anchor::of(&RecordChange::index_entry(first.expires(), &[]));
@@ -546,8 +560,9 @@ impl PageBuilder {
     /// Adds the incarnations that the rows of `change` refer to, to the page's list.
     fn admit(&mut self, change: &RecordChange<'_>) {
         let origin = self.anchor.origin;
-        // An owner is listed even if it is the anchor's origin, because a missing `OWNER` flag
-        // means that the row has no separate owner.
+        // The anchor's origin need not be listed, because rows refer to it by default. An owner is
+        // the exception: a row without the `OWNER` flag has no separate owner, so an owner is
+        // always listed.
         let owners = change.versions.iter().filter_map(|version| version.meta.owner);
         for process in change.processes(origin).filter(|it| *it != origin).chain(owners) {
             if !self.bases().processes().contains(&process.0.to_le_bytes()) {
@@ -623,8 +638,8 @@ impl PageBuilder {
     }
 }
 
-/// Appends the rows of `change` to a cell, each with a length prefix if `are_several` is true.
-/// Returns false if a row refers to an incarnation that `bases` do not list.
+/// Appends the rows of `change` to `cell`, the bytes of one element, each with a length prefix if
+/// `are_several` is true. Returns false if a row refers to an incarnation that `bases` do not list.
 fn append_rows(
     cell: &mut Vec<u8>,
     bases: PageBases<'_>,

@@ -8,9 +8,10 @@
 //!
 //! # Layout
 //!
-//! Each version is a [*row*](row). The rows of one element (its value, its counter shards and their
-//! siblings) form the element's *cell*. An element's *rank* is its index in sort order. A directory
-//! behind the cells finds the cell with any rank at once, as in the slotted pages of a database:
+//! Each version is a [*row*](row). The rows of one element (its value, the counter shards with its
+//! increments, and their siblings) form the element's *cell*. An element's *rank* is its index in
+//! sort order. A directory behind the cells finds the cell with any rank at once, as in the slotted
+//! pages of a database:
 //!
 //! | part | bytes | content |
 //! |---|---|---|
@@ -23,6 +24,9 @@
 //!
 //! The anchor lies in the header of the [`Record`], the block of memory that contains the page. A
 //! page depends on nothing else, so a sync can send it as it is.
+//!
+//! An *index* in this module is a local tree of pages that sorts names by a number, for example the
+//! members of a sorted set by score.
 //!
 //! Invariant: a page with several elements is shorter than 64 KiB. A page without elements has no
 //! bytes.
@@ -52,7 +56,7 @@ use std::cmp::Ordering;
 use tombolo_data::encoding::{CollectionType, RecordRole};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Length of the header of a page without processes.
+/// Length in bytes of a page's header, unless the page has the flag [`HAS_PROCESSES`].
 const HEADER: usize = 2;
 
 /// The bits of the header that count the elements.
@@ -61,8 +65,8 @@ const ELEMENT_COUNT: u16 = (1 << 13) - 1;
 const HAS_PROCESSES: u16 = 1 << 13;
 /// Flag of the header: a row may have an expiry. Removing that row does not clear the flag.
 const MAY_EXPIRE: u16 = 1 << 14;
-/// Flag of the header: a row may be a counter shard of a field. Removing that row does not clear
-/// the flag.
+/// Flag of the header: a row may be a counter shard that holds increments of a hash field or of a
+/// score. Removing that row does not clear the flag.
 const MAY_HAVE_INCREMENTS: u16 = 1 << 15;
 
 /// A borrowed, read-only view of a page. Creating one takes constant time.
@@ -71,7 +75,7 @@ pub(crate) struct Page<'a> {
     bases: PageBases<'a>,
     header: u16,
     len: usize,
-    /// The page up to the end of its cells.
+    /// The bytes of the page up to the end of its *cells*. A cell has all rows of one element.
     cells: &'a [u8],
     /// Offset of the first cell.
     start: usize,
@@ -131,8 +135,8 @@ impl<'a> Page<'a> {
         (0..self.len).map(|rank| row::rows_in(self.cell(rank)).count()).sum()
     }
 
-    /// Returns the offset of the cell with this rank. For `rank == self.len()`, returns the end of
-    /// the cells.
+    /// Returns the offset at which the bytes of the element with this rank (index in sort order)
+    /// begin. For `rank == self.len()`, returns the end of the last element.
     #[inline(always)]
     fn start_of(&self, rank: usize) -> usize {
         rank.checked_sub(1).map_or(self.start, |previous| self.end_of(previous))
@@ -148,13 +152,15 @@ impl<'a> Page<'a> {
         &self.cells[self.start_of(rank)..self.end_of(rank)]
     }
 
-    /// Returns the rank at which to split the page so that both halves have about the same bytes.
+    /// Returns the index of the element before which to split the page so that both halves have
+    /// about the same bytes.
     pub(crate) fn middle(&self) -> usize {
         let half = self.start.midpoint(self.cells.len());
         1 + self.ends.partition_point(|end| usize::from(u16::from_le_bytes(*end)) < half)
     }
 
-    /// The first row of the element with this rank, which must exist.
+    /// Returns the first row of the element with this rank (index in sort order), which must exist.
+    /// An element has one row for each version of its records.
     #[inline(always)]
     pub(crate) fn row(&self, rank: usize) -> RowRef<'a> {
         self.row_as(self.bases.kind, rank)
@@ -188,8 +194,9 @@ impl<'a> Page<'a> {
         Some(self.row(rank?))
     }
 
-    /// Finds the element at `sort_key`. If it is missing, the rank in the error is correct only
-    /// with `may_be_added`, because finding that rank takes a second search.
+    /// Finds the element at `sort_key`, and returns its index. If the element is missing, the error
+    /// has the index at which it belongs. That index is correct only if `may_be_added` is true,
+    /// because finding it takes a second search.
     #[inline(always)]
     fn find(&self, sort_key: SortKey<'_>, may_be_added: bool) -> SearchResult {
         if !self.bases.kind.is_hashed() {
@@ -210,7 +217,7 @@ impl<'a> Page<'a> {
 
     #[inline(always)]
     fn search_tags(&self, sort_key: SortKey<'_>) -> Option<usize> {
-        // The directory entry of the element is probably needed next, so load it during the search.
+        // The element's offset in `ends` is probably needed next, so load it during the search.
         prefetch_line(self.ends.as_ptr().wrapping_add(self.len / 2));
         let mut rank = 0;
         loop {
@@ -236,8 +243,8 @@ pub(crate) enum PageKind {
     RangeTombstones,
     /// The elements of one collection type, including their counter shards.
     Of(CollectionType),
-    /// The entries of a local secondary index: names, sorted by a number such as a score or a
-    /// deadline. They are not replicated, and have no versions.
+    /// The entries of a local secondary index: names, sorted by a number such as a score or an
+    /// expiry time. They are not replicated, and have no versions.
     Index,
 }
 
@@ -256,7 +263,8 @@ impl PageKind {
         matches!(self, PageKind::Of(CollectionType::List | CollectionType::Stream))
     }
 
-    /// Returns the length of the base in a page of this kind.
+    /// Returns the bytes that a page of this kind needs for its *base*, the number from which its
+    /// rows count list positions, stream ids or indexed numbers. Other pages have no base.
     #[inline]
     fn base_length(self) -> usize {
         if self.is_queue() || self == PageKind::Index { 8 } else { 0 }
@@ -305,8 +313,9 @@ pub(crate) struct SortKey<'a> {
 }
 
 impl SortKey<'_> {
-    /// Returns the element's tag. It is the lowest byte of the hash, because the elements of one
-    /// leaf have similar high bytes.
+    /// Returns the element's *tag*, the byte that a search compares before it reads the name. It is
+    /// the lowest byte of the name's hash, because the elements of one page have similar high
+    /// bytes.
     #[inline]
     fn tag(self) -> u8 {
         self.order as u8
@@ -318,12 +327,14 @@ impl SortKey<'_> {
 struct PageBases<'a> {
     kind: PageKind,
     anchor: &'a Anchor,
-    /// The bytes of the base, followed by those of the list of incarnations.
+    /// The bytes of the page's [base](PageBases::base), followed by those of its
+    /// [list of incarnations](PageBases::processes).
     numbers: &'a [u8],
 }
 
 impl<'a> PageBases<'a> {
-    /// Returns the number from which the numeric names in a list, a stream or an index count.
+    /// Returns the page's *base*. Rows store list positions, the times of stream ids and the
+    /// numbers of an index as distances from it.
     #[inline]
     fn base(self) -> u64 {
         self.numbers.first_chunk().map_or(0, |base| u64::from_le_bytes(*base))
@@ -336,8 +347,8 @@ impl<'a> PageBases<'a> {
     }
 }
 
-/// `Ok` with the rank of an element, or `Err` with the rank at which a missing element belongs, as
-/// from `binary_search`.
+/// `Ok` with the rank (index in sort order) of an element, or `Err` with the rank at which a
+/// missing element belongs, as from `binary_search`.
 pub(crate) type SearchResult = Result<usize, usize>;
 
 /// Calls `run` with `of` as a compile-time constant.
@@ -374,13 +385,14 @@ pub(crate) fn may_expire(bytes: &[u8]) -> bool {
     header_of(bytes) & MAY_EXPIRE != 0
 }
 
-/// Returns false if no row of the page `bytes` is a counter shard of a field.
+/// Returns false if no row of the page `bytes` is a counter shard that holds increments of a hash
+/// field or of a score.
 #[inline]
 pub(crate) fn may_have_increments(bytes: &[u8]) -> bool {
     header_of(bytes) & MAY_HAVE_INCREMENTS != 0
 }
 
-/// Returns the byte range of the base and the processes, in a page that lists processes.
+/// Returns the byte range of [`PageBases::numbers`] in a page that has a list of incarnations.
 #[cold]
 fn numbers_with_processes(kind: PageKind, bytes: &[u8]) -> std::ops::Range<usize> {
     let processes = usize::from(header_of(&bytes[HEADER..]));
@@ -405,8 +417,8 @@ fn bisect_as(kind: PageKind, page: &Page<'_>, sort_key: SortKey<'_>) -> SearchRe
     let numbers = numbers_in(kind, sort_key.name, page.bases.anchor.origin);
     let mut low = 0;
     let mut high = page.len;
-    // Try the first element first: queues change there, and both `ZPOPMIN` and expiry take the
-    // first entry of an index.
+    // Try the first element first: lists and streams change there, and both `ZPOPMIN` and expiry
+    // take the first entry of an index.
     if high > 0 && !kind.is_hashed() {
         match compare(&page.row_as(kind, 0), sort_key, numbers) {
             Ordering::Less => low = 1,

@@ -12,9 +12,10 @@
 //! | version: the dot and the HLC timestamp | all but entries of an index |
 //! | *payload*: the stored form of the value, up to the end of the row | all rows |
 //!
-//! All numbers are LEB128 varints, and most are distances from the page's anchor or base. A reader
-//! that wants only the name or the value skips the version without decoding it. A cell with several
-//! rows begins with the byte [`SEVERAL`], and has a length before each row.
+//! All numbers are LEB128 varints, and most are distances from two values of the page: dots and
+//! times from its *anchor*, and the numbers in names from its *base*. A reader that wants only the
+//! name or the value skips the version without decoding it. A *cell* has the rows of one element. A
+//! cell with several rows begins with the byte [`SEVERAL`], and has a length before each row.
 //!
 //! # Short forms
 //!
@@ -56,45 +57,49 @@ pub(super) const HAS_FLAGS: u8 = 0x80;
 pub(super) const HAS_NUMBERS: u8 = 0x40;
 /// The value of the first byte's length field which says that the true length follows as a varint.
 pub(super) const LONG: u8 = 62;
-/// The first byte of a cell with several rows.
+/// The first byte of an element that has several rows. Each of its rows follows with a length
+/// prefix.
 pub(super) const SEVERAL: u8 = 63;
 
 // Each of the first seven flags announces a mark, which is an optional field of the row. The marks
 // are stored in the order of their flags.
 
-/// Flag: the process that is part of the record's name, such as the writer of a counter shard, is
-/// not the anchor's origin.
+/// Flag: the record's name contains an incarnation, such as the writer of a counter shard, and that
+/// is not the origin of the page's [`Anchor`]. The row then stores the incarnation.
 pub(super) const WRITER: u32 = 1;
-/// Flag: the origin of the dot is not the anchor's.
+/// Flag: the origin of the dot is not that of the page's [`Anchor`], so the row stores it.
 pub(super) const ORIGIN: u32 = 1 << 1;
 pub(super) const OWNER: u32 = 1 << 2;
 pub(super) const EXPIRY: u32 = 1 << 3;
 /// Flag: the version names an *original*, the earlier write that created its value. The original's
 /// timestamp takes two numbers.
 pub(super) const ORIGINAL: u32 = 1 << 4;
-/// Flag: the origin of the original is not the anchor's.
+/// Flag: the origin of the write that created the value (see [`ORIGINAL`]) is not that of the
+/// page's [`Anchor`], so the row stores it.
 pub(super) const ORIGINAL_ORIGIN: u32 = 1 << 5;
 pub(super) const CONFIG_VERSION: u32 = 1 << 6;
-/// All flags that announce a mark.
+/// All flags that announce a *mark*, an optional field of the row such as an owner or an expiry.
 const MARKS: u32 = (1 << 7) - 1;
 /// Flag: the value is stored verbatim, because it does not have the form that its type usually
 /// packs.
 pub(super) const VERBATIM: u32 = 1 << 7;
 pub(super) const TOMBSTONE: u32 = 1 << 8;
 pub(super) const RESOLUTION: u32 = 1 << 9;
-/// Flag: the row is *derived*. It is not a version itself, but what readers see of several
-/// siblings, which are stored in another segment.
+/// Flag: the row is *derived*. It is not a version itself, but the value that readers see of a
+/// record with siblings. A large collection stores the siblings themselves in a separate tree.
 pub(super) const DERIVED: u32 = 1 << 10;
 /// Flag: the record is a counter shard of its element, as `HINCRBY` writes one. The flag is not
 /// stored if [`NUMBERS`] implies it.
 pub(super) const INCREMENTS: u32 = 1 << 11;
-/// Flag: the name has the short form of its kind.
+/// Flag: the name is stored in a short form, as numbers. For example, the position of a list's
+/// element is stored so. The module's overview lists the forms.
 const NUMBERS: u32 = 1 << 12;
-/// Flag: the row's cell has several rows. It is only set in a [`RowRef`], and never stored.
+/// Flag: the row's element has several rows. It is only set in a [`RowRef`], and never stored.
 const SHARED: u32 = 1 << 13;
 
-/// The first number of a list position is a signed number with this bit flipped. Its distance from
-/// this value is therefore small.
+/// The name of a list's element begins with a signed number whose highest bit is flipped, so that
+/// the bytes sort like the number. A row stores the distance from this constant, which is small for
+/// a number near 0.
 const SIGN: u64 = 1 << 63;
 
 /// Size of the buffer for all parts of a row except its name and its value. Those parts take fewer
@@ -108,7 +113,7 @@ fn take_row<'a>(rows: &mut &'a [u8]) -> &'a [u8] {
     rows.split_off(..length).expect("a row lies within its cell")
 }
 
-/// Returns the bytes of each row in `cell`.
+/// Returns the bytes of each row in `cell`, the bytes of one element.
 pub(super) fn rows_in(cell: &[u8]) -> impl Iterator<Item = &[u8]> {
     let (only, mut several) = match cell {
         [SEVERAL, rows @ ..] => (None, rows),
@@ -129,17 +134,19 @@ fn after_number(bytes: &[u8]) -> &[u8] {
 }
 
 /// A borrowed row of a page. The flags and the name are parsed when it is created, and the rest on
-/// demand. The first row of a cell also stands for the entire element.
+/// demand. An element can have several rows, and its first row also stands for the entire element.
 #[derive(Clone, Copy)]
 pub(crate) struct RowRef<'a> {
     bases: PageBases<'a>,
     flags: u32,
     name: &'a [u8],
-    /// The two stored numbers of a short form, or 0. The first is usually small.
+    /// The two numbers of a name that is stored as numbers (see [`NUMBERS`]), or 0. The first is
+    /// usually small.
     numbers: [u64; 2],
-    /// The unparsed rest of the row: the marks, the version and the payload.
+    /// The unparsed rest of the row: the optional fields, the dot and the timestamp, and the stored
+    /// form of the value.
     rest: &'a [u8],
-    /// The rows that follow in the same cell, each with its length prefix.
+    /// The rows that follow in the same element, each with its length prefix.
     later: &'a [u8],
 }
 
@@ -238,12 +245,12 @@ impl<'a> RowRef<'a> {
         !self.is(SHARED)
     }
 
-    /// Checks if an edit can overwrite just the end of this row, which is its version and payload.
-    /// If so, returns the length of that end, and the row's owner.
+    /// Checks if an edit can overwrite just the end of this row, which is its dot, timestamp and
+    /// value. If so, returns the length of that end, and the row's owner.
     ///
-    /// That is possible if the row is the only one of its element, and has no mark except an owner.
-    /// Owners are allowed because they are common: every write that a follower forwards belongs to
-    /// that follower.
+    /// That is possible if the row is the only one of its element, and has no optional field except
+    /// an owner. Owners are allowed because they are common: every write that a follower forwards
+    /// belongs to that follower.
     #[inline(always)]
     pub(super) fn usual_ending(&self) -> Option<(usize, Option<Incarnation>)> {
         let implied = if self.is(NUMBERS) { NUMBERS | INCREMENTS } else { 0 };
@@ -282,15 +289,17 @@ impl<'a> RowRef<'a> {
             && (!address.is_increments || self.tail() == address.tail)
     }
 
-    /// If the row is a counter shard of a field, returns the three numbers that follow the field's
-    /// name in the shard's name.
+    /// If the row is a counter shard of a field, as `HINCRBY` writes one, returns the three numbers
+    /// that tell it from the field's other shards. They follow the field's name in the shard's
+    /// name.
     #[inline(always)]
     pub(super) fn tail(&self) -> Option<[u64; 3]> {
         (self.is(INCREMENTS) && self.is(NUMBERS)).then(|| self.name_numbers())
     }
 
-    /// If the row is a counter shard of a field, returns the position of the field that is stored
-    /// in the shard's name.
+    /// If the row is a counter shard of a field, returns the field's *position*, its place in the
+    /// order in which the hash's fields were first written. The position is part of the shard's
+    /// name.
     #[inline]
     pub(crate) fn shard_position(&self) -> Option<u64> {
         (self.is(INCREMENTS) && self.is(NUMBERS)).then_some(self.numbers[0])
@@ -467,7 +476,8 @@ impl<'a> RowRef<'a> {
         self.version().0.original().timestamp.millis()
     }
 
-    /// Returns the version without its value, and the payload.
+    /// Returns the version without its value, and the stored bytes of the value, which may be
+    /// packed.
     #[inline(always)]
     pub(crate) fn version(&self) -> (EntryRef<'static>, &'a [u8]) {
         if self.is(MARKS | RESOLUTION) || self.bases.kind == PageKind::Index {
@@ -568,7 +578,8 @@ fn take_version(bases: PageBases<'_>, rest: &mut &[u8]) -> (u64, Timestamp) {
     (at_distance(take_number(rest), anchor.seq), timestamp)
 }
 
-/// The slow path of [`RowRef::version`], for a row with marks.
+/// The slow path of [`RowRef::version`], for a row with optional fields, such as an owner or an
+/// expiry.
 #[inline(never)]
 fn marked_version<'a>(
     bases: PageBases<'_>,
@@ -631,7 +642,8 @@ impl<'a> RecordAddress<'a> {
         RecordAddress { kind: PageKind::Index, sort_key, is_increments: false, tail: None }
     }
 
-    /// Returns the base for a new page that has this `anchor`, and this record as its first.
+    /// Returns the *base* for a new page whose first record is this one, and which has this
+    /// `anchor`. The page's rows store the numbers in their names as distances from the base.
     pub(super) fn base(&self, anchor: &Anchor) -> u64 {
         match (self.kind, numbers_in(self.kind, self.sort_key.name, anchor.origin)) {
             (PageKind::Of(Stream), id) => id.map_or(anchor.millis().0, |[time, ..]| time),
@@ -685,8 +697,9 @@ impl<'a> RecordChange<'a> {
     /// value.
     #[inline]
     pub(crate) fn index_entry(expires: Option<Millis>, value: &[u8]) -> EntryRef<'_> {
-        // If this entry becomes the anchor of a page, later expiries are stored as short distances
-        // from this one.
+        // If this entry is the first of a page, its timestamp becomes the page's anchor. Other
+        // entries store their expiries as distances from the anchor, so using the expiry here keeps
+        // those distances short.
         let timestamp = Timestamp(expires.map_or(0, |at| at.0 << 16));
         let dot = Dot { origin: Anchor::NONE.origin, seq: 0 };
         EntryRef { dot, timestamp, meta: WriteMeta::default(), expires, value: Some(value) }
@@ -703,8 +716,8 @@ impl<'a> RecordChange<'a> {
         if expires { increments | MAY_EXPIRE } else { increments }
     }
 
-    /// Returns the incarnations that the rows refer to. The result may include `origin`, the origin
-    /// of the page's anchor.
+    /// Returns the incarnations that the new rows refer to, which their page must list. The result
+    /// may include `origin`, the origin of the page's [`Anchor`].
     pub(super) fn processes(self, origin: Incarnation) -> impl Iterator<Item = Incarnation> {
         let RecordAddress { kind, sort_key, tail, .. } = *self.address;
         let writer = numbers_in(kind, sort_key.name, origin).or(tail).map(|it| Incarnation(it[1]));
@@ -782,7 +795,7 @@ impl<'a> PackedRow<'a> {
         self.end + self.name.len() + self.value.len()
     }
 
-    /// Returns the bytes of the row as four consecutive pieces.
+    /// Returns the bytes of the row as four slices, to be written one after the other.
     #[inline(always)]
     pub(super) fn pieces(&self) -> [&[u8]; 4] {
         let (before, after) = self.numbers[..self.end].split_at(self.name_at);
@@ -912,8 +925,8 @@ impl<'a> PackedRow<'a> {
         }
     }
 
-    /// Writes the marks that `flags` announce. Returns false if one refers to an incarnation that
-    /// `bases` do not list.
+    /// Writes the optional fields that `flags` announce. Returns false if one of them refers to an
+    /// incarnation that the page does not list.
     #[inline(never)]
     fn push_marks(
         &mut self,
@@ -954,8 +967,8 @@ impl<'a> PackedRow<'a> {
     }
 }
 
-/// Returns true if `version` needs no mark except possibly an owner, in a page whose anchor has
-/// this `origin`.
+/// Returns true if the row for `version` needs no optional field, except possibly an owner.
+/// `origin` is the origin of the page's [`Anchor`].
 #[inline(always)]
 pub(super) fn is_usual(
     origin: Incarnation,
@@ -970,7 +983,7 @@ pub(super) fn is_usual(
         && !change.is_derived
 }
 
-/// Returns the payload for `value` of the record at `address`, or `None` if the value must be
+/// Returns the packed form of `value` of the record at `address`, or `None` if the value must be
 /// stored [verbatim](VERBATIM). A counter shard is packed relative to the number `near`.
 #[inline(always)]
 pub(super) fn packed_value<'v>(

@@ -12,7 +12,8 @@ fn number() -> impl Strategy<Value = u64> {
     prop_oneof![0..3_u64, 0..70_000_u64, any::<u64>(), Just(u64::MAX), Just(1 << 63)]
 }
 
-/// Generates names that have a short form in some type, and names that almost do.
+/// Generates names that some collection type stores in a short form, such as integers, and names
+/// that almost qualify.
 fn name() -> impl Strategy<Value = Vec<u8>> {
     let numbers =
         |count| vec(number(), count).prop_map(|all| all.into_iter().flat_map(u64::to_be_bytes));

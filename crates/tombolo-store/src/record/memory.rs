@@ -13,8 +13,9 @@
 //! As in an `Arc`, the last owner frees the record. `Header::count` has the reference count in its
 //! low bits, then the [`BUSY`] bit, and the LFU counter for eviction in its highest bits.
 //!
-//! Invariant: a record with several owners never changes, except for `count`. A lent record (see
-//! below) is the one exception.
+//! Invariant: a record with several owners never changes, except for `count`. In this module, an
+//! *owner* of a `Record` is a reference to it. A record that is *lent* to the writer (see "Editing
+//! in place") is the one exception to the invariant.
 //!
 //! # Key entries
 //!
@@ -71,14 +72,15 @@ const EXPIRES: u8 = 4;
 const INDIRECT: u8 = 8;
 /// Flag: the record holds a collection or one of its pages, and not a string.
 const COLLECTION: u8 = 16;
-/// Flag: the version's owner is not the origin of its dot. The owner follows the expiry, in 8
-/// bytes.
+/// Flag: the process or client lease that owns the version is not the origin of its dot. That owner
+/// is stored after the expiry, in 8 bytes.
 const OWNER: u8 = 32;
 /// Flag: the version names an *original*, the earlier write that created its value. A TTL update
-/// does that. The original follows the owner, in 16 bytes.
+/// does that. The original is stored after the owner field, in 16 bytes.
 const ORIGINAL: u8 = 64;
-/// Flag, only with [`COLLECTION`]: the record owns the record of the string under the same key. A
-/// collection has no original, so the pointer reuses that flag and those 16 bytes.
+/// Flag, only with [`COLLECTION`]: the key also has a string, and this record owns a pointer to the
+/// string's record. A collection never uses [`ORIGINAL`], so the pointer reuses that flag and its
+/// 16 bytes.
 const STRING: u8 = ORIGINAL;
 
 /// A tag bit in the map's pointer to a collection. It lets a scan of collections skip strings
@@ -106,19 +108,19 @@ const _: () = assert!(HEADER == 36);
 /// of 16 and a value of 100 bytes, a record fills one of the allocator's blocks exactly.
 #[repr(C)]
 pub(crate) struct Header {
-    /// The dot and the timestamp of a string, or the anchor of a collection's pages. This is a
-    /// cell, because the writer may change the anchor of a lent record while readers borrow the
-    /// header.
+    /// In a string, the dot and the timestamp. In a collection, the [`Anchor`] from which its pages
+    /// count their dots and timestamps. This is a cell, because the writer may change the anchor of
+    /// a [lent](Record::lend) record while readers borrow the header.
     version: UnsafeCell<Anchor>,
     /// The reference count, the [`BUSY`] bit and the LFU counter.
     count: AtomicU32,
-    /// The length of the value. This is atomic, because the writer may resize a lent record while
-    /// readers borrow the header to compare the key.
+    /// The length of the value. This is atomic, because the writer may resize a
+    /// [lent](Record::lend) record in place while readers borrow the header to compare the key.
     value: AtomicU32,
     /// The length of the key, or [`LONG_KEY`].
     key: u16,
     /// In a string, the table's configuration version at the time of the write. In a collection,
-    /// the *slack*: the number of size classes by which the block is larger than the record needs.
+    /// the *slack*: the free space behind the value, in units of `block::CLASS_SPACING` bytes.
     config_version_or_slack: AtomicU8,
     flags: u8,
 }
@@ -140,7 +142,8 @@ impl Header {
         self.value.load(Ordering::Relaxed) as usize
     }
 
-    /// Returns the length of the block including its slack, for a record of `length` bytes.
+    /// Returns the length of the allocated block for a record of `length` bytes. In a collection,
+    /// that includes the slack, the free space behind the value.
     #[inline]
     fn block_length(&self, length: usize) -> usize {
         if self.flags & COLLECTION == 0 {
@@ -156,7 +159,8 @@ impl Header {
 enum OptionalFields {
     /// The fields of a string with one version.
     Version { expires: Option<u64>, owner: Option<u64>, original: Option<OriginalWrite> },
-    /// The field of a string whose content is indirect.
+    /// The field of a string with [`Indirect`] content, such as siblings: the pointer to that
+    /// content.
     Indirect(*mut Indirect),
     /// The fields of a collection: its content if that is not in the value, and the string under
     /// the same key.
@@ -186,8 +190,8 @@ impl Record {
         Record::allocate(header, extra, key, value.len(), |filler| filler.put(value))
     }
 
-    /// Creates a record with [`Indirect`] content: a string with siblings, or a pending entry whose
-    /// key has no collection.
+    /// Creates a record with [`Indirect`] content: a string with siblings, or a
+    /// [pending](Record::pending) entry for a key without a collection.
     pub(crate) fn indirect(key: &[u8], indirect: Indirect) -> Record {
         let indirect = Box::into_raw(Box::new(indirect));
         Record::allocate(Header::empty(), OptionalFields::Indirect(indirect), key, 0, |_| ())
@@ -262,8 +266,8 @@ impl Record {
         Record(record.cast())
     }
 
-    /// Returns a copy of the record if it, its string or one of its siblings lies in an arena that
-    /// `compaction` is emptying.
+    /// Returns a copy of the record if it lies in a part of the heap that `compaction` is emptying.
+    /// The record is also copied if only its string or one of its siblings lies there.
     pub(crate) fn moved(&self, compaction: &mut Compaction) -> Option<Record> {
         let moves = |record: &Record| compaction.moves(record.0.as_ptr());
         let string = self.string();
@@ -424,7 +428,8 @@ impl Record {
         }
     }
 
-    /// Applies `change` to the LFU counter, and returns the old counter.
+    /// Applies `change` to the LFU counter, which tells eviction how much the key is used. Returns
+    /// the old counter.
     #[inline]
     pub(crate) fn change_usage(&self, change: impl FnOnce(LfuCounter) -> LfuCounter) -> LfuCounter {
         let count = self.header().count.load(Ordering::Relaxed);
@@ -442,7 +447,7 @@ impl Record {
     }
 
     /// Copies the LFU counter from `old`, which this record overwrites, and raises it to at least
-    /// one use. Panics if `self` has another owner.
+    /// one use. Panics if `self` has another reference.
     #[inline]
     pub(crate) fn inherit_usage(&mut self, old: &Record) {
         let references = self.header().count.load(Ordering::Acquire) & REFERENCES;
@@ -461,8 +466,8 @@ impl Record {
         is_indirect.then(|| unsafe { &*self.at::<*mut Indirect>(HEADER) })
     }
 
-    /// Creates the record of a collection whose content is not in its value: a large collection,
-    /// or the pending change of a batch.
+    /// Creates the record of a collection whose content is behind a pointer and not in its value: a
+    /// large collection, or a [pending](Record::pending) entry for a key with a collection.
     pub(crate) fn indirect_collection(key: &[u8], indirect: Indirect) -> Record {
         let indirect = Some(Box::into_raw(Box::new(indirect)));
         Record::allocate(
@@ -474,7 +479,8 @@ impl Record {
         )
     }
 
-    /// Creates an entry that shows `before` to readers until `is_committed` is set, and then
+    /// Creates a *pending* entry, which stands for `key` in the map while several keys are
+    /// committed together. It shows `before` to readers until `is_committed` is set, and then
     /// `after`.
     pub(crate) fn pending(
         key: &[u8],
@@ -482,8 +488,8 @@ impl Record {
         after: Option<Record>,
         is_committed: &Arc<AtomicBool>,
     ) -> Record {
-        // If either side has a collection, the pending entry must be marked as a collection too.
-        // Otherwise a scan of collections would skip it.
+        // If `before` or `after` has a collection, the pending entry must be marked as a collection
+        // too. Otherwise a scan of collections would skip it.
         let has_collection = before.iter().chain(&after).any(Record::is_collection);
         let indirect = Indirect::pending(before, after, is_committed);
         if has_collection {
@@ -493,12 +499,13 @@ impl Record {
         }
     }
 
-    /// Returns the entry to store in the map in place of a committed pending entry whose new
-    /// content is `self`.
+    /// Returns the entry that replaces a [pending](Record::pending) entry in the map after the
+    /// commit. `self` is the key's new content.
     ///
-    /// The pending entry keeps its reference to `self` until it is freed, and a shared record
-    /// cannot be [lent](Record::lend). The next commit of a small collection would then need a
-    /// pending entry again, and so on. Copying the collection once breaks that cycle.
+    /// A small collection is copied for this. The pending entry keeps its reference to `self` until
+    /// it is freed, and a record with a second reference cannot be [edited in place](Record::lend).
+    /// Without the copy, the next commit of the collection would need a pending entry again, and so
+    /// would every later one.
     pub(crate) fn for_map(&self) -> Record {
         if self.is_collection() && self.as_indirect().is_none() {
             return self.copy_of_collection(self.string().cloned());
@@ -523,7 +530,7 @@ impl Record {
         self.header().flags & COLLECTION != 0
     }
 
-    /// Returns the collection of a key entry.
+    /// Returns `self`, the map's entry for a key, if that key has a collection.
     #[inline]
     pub(crate) fn collection(&self) -> Option<&Record> {
         self.is_collection().then_some(self)
@@ -537,7 +544,8 @@ impl Record {
         self.length() - (key_at(flags) - key_at(flags & !STRING))
     }
 
-    /// Returns the string of a key entry.
+    /// Returns the string of the key whose entry in the map is `self`. That is `self`, or the
+    /// string that a collection's record points to if the key has both.
     #[inline]
     pub(crate) fn string(&self) -> Option<&Record> {
         let flags = self.header().flags;
@@ -583,8 +591,9 @@ impl Record {
         added.ok().map(|_| Record(self.0))
     }
 
-    /// Lends the map's record to the writer, and marks it as busy. Returns `None` if the record has
-    /// another owner than the map.
+    /// Lends the map's record to the writer, which may then edit it in place. Marks the record as
+    /// *busy*, so that readers wait. Returns `None` if anything but the map has a reference to the
+    /// record.
     ///
     /// The writer must pass the result to [`Record::end_loan`], or else replace the map's entry.
     /// Otherwise readers of the key wait for ever.
@@ -621,7 +630,7 @@ impl Record {
     #[inline]
     pub(crate) fn set_busy(&self, is_busy: bool) {
         // If a shared collection were marked as busy, `is_shared` would mistake it for a lent one,
-        // and an owner could edit it in place.
+        // and the holder of any reference could edit it in place.
         assert!(!self.is_collection(), "a collection is busy only while it is lent");
         let count = &self.header().count;
         match is_busy {
@@ -742,7 +751,7 @@ fn owner_at(flags: u8) -> usize {
     HEADER + if flags & (EXPIRES | INDIRECT) != 0 { 8 } else { 0 }
 }
 
-/// Returns the offset of the original in a record with these flags.
+/// Returns the offset of the [`OriginalWrite`] field in a record with these flags.
 #[inline]
 fn original_at(flags: u8) -> usize {
     owner_at(flags) + if flags & OWNER != 0 { 8 } else { 0 }

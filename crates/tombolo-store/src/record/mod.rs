@@ -25,9 +25,10 @@ pub(crate) enum Indirect {
     /// The concurrent versions of a string. Invariant: each of these records has exactly one
     /// version.
     Siblings(Box<[Record]>),
-    /// A key entry during the commit of several keys. Readers get the old entry or the new one.
+    /// The placeholder for a key while several keys are committed together. Readers get the key's
+    /// old content until the entire commit is complete, and then the new content.
     Pending(Pending),
-    /// A large collection.
+    /// A large collection, whose pages lie in trees outside of the record.
     Attached(Arc<dyn Attachment>),
 }
 
@@ -44,8 +45,9 @@ impl Indirect {
     fn owned_bytes(&self) -> usize {
         match self {
             Indirect::Siblings(siblings) => siblings.iter().map(Record::owned_bytes).sum(),
-            // `after` lives on in the map, so it is not freed. But if it is a collection, the map
-            // may get a copy of its record, and the original is freed.
+            // Dropping a pending entry frees `before`. It does not free `after`, which stays in the
+            // map. The exception is a collection: the map may get a copy of it (`Record::for_map`),
+            // and the original in `after` is then freed.
             Indirect::Pending(Pending { before, after, .. }) => {
                 let collection = after.as_ref().and_then(Record::collection);
                 before.as_ref().map_or(0, Record::owned_bytes)
@@ -63,8 +65,9 @@ pub(crate) trait Attachment: Any + Send + Sync {
     fn bytes(&self) -> usize;
 }
 
-/// The entry of a key before and after a batch; `None` if the key does not exist then. Invariant:
-/// neither `before` nor `after` is pending itself.
+/// The content of a key before and after a *batch*, a group of changes that readers must see at
+/// once. `None` if the key does not exist at that time. Invariant: neither `before` nor `after` is
+/// a `Pending` itself.
 #[derive(Clone)]
 pub(crate) struct Pending {
     before: Option<Record>,

@@ -8,8 +8,8 @@
 //!   key as a set. A handle shares its record with the table, so the reader needs 24 bytes for each
 //!   object, whatever the object's size.
 //! - **Owners.** Suppose that a chat server has written `ada` with a client lease. If the file had
-//!   a plain string, Ada would be online in Redis for ever. So the exported key expires at the end
-//!   of the lease's current term. A set expires with its last member.
+//!   a plain string, Ada would be online in Redis for ever. So the exported key expires when the
+//!   lease would end unless it is renewed. A set expires with its last member.
 //! - **Siblings.** The file gets the value that readers see.
 //!
 //! The caller calls [`ExportReader::step`] until it returns false. [`ExportLosses`] then counts
@@ -31,7 +31,8 @@ use tombolo_data::{BagFormat, Value, stored};
 pub enum ExportedValue<'a> {
     /// A string or a collection.
     Value(Value<'a>),
-    /// The objects under one key of a bag. There is at least one.
+    /// The values of one key of a bag, a table in which a key has several values. There is at least
+    /// one.
     Set(&'a [&'a [u8]]),
 }
 
@@ -43,8 +44,9 @@ pub struct ExportLosses {
     /// Number of records that the table would hide when the node that owns them goes down. They are
     /// exported without an expiry.
     pub owned_by_nodes: u64,
-    /// Number of a bag's objects that lose their expiry or lease in the export, because another
-    /// object under the same key never expires.
+    /// Number of values in a bag (a table with several values for each key) that lose their expiry
+    /// or lease in the export. A key is exported as one set with one expiry, and the set never
+    /// expires if any of its values never does.
     pub member_expiries: u64,
 }
 
@@ -80,7 +82,7 @@ pub struct ExportReader {
     offset: ClockOffset,
     /// True if the table hides a record once its owner, a client lease or a node, is gone.
     hides: bool,
-    /// The encoding of the objects, if the table is a bag.
+    /// If the table is a bag, how its objects (the several values of a key) are stored as records.
     bag: Option<BagFormat>,
     /// The objects of a bag that were read and not yet exported.
     ///
@@ -93,7 +95,8 @@ pub struct ExportReader {
 
 impl CowSnapshot {
     /// Begins to read this snapshot for an export. Nothing must have been read from it yet. `now`
-    /// is the table's time when the snapshot began, and `offset` is the clock offset of that time.
+    /// is the table's time when the snapshot began, and `offset` converts the table's times to
+    /// those that users see.
     pub fn into_export(self, now: Millis, offset: ClockOffset) -> ExportReader {
         let bag = self.settings.objects();
         let mut state = lock(&self.state);
@@ -114,9 +117,9 @@ impl CowSnapshot {
 }
 
 impl ExportReader {
-    /// Passes the next few keys to `visit`, or none, each with its value and expiry. Returns false
-    /// at the end. One step of a bag sorts all its objects, so call this on a thread that may
-    /// block.
+    /// Passes the next few keys to `visit`, each with its value and expiry. A step may pass no key.
+    /// Returns false at the end. In a bag (a table with several values for each key), one of the
+    /// steps sorts all values, so call this on a thread that may block.
     ///
     /// # Errors
     ///
@@ -155,7 +158,7 @@ impl ExportReader {
         Ok(true)
     }
 
-    /// Returns what the keys that were exported so far do not express.
+    /// Returns counts of what the export could not express, for the keys that were exported so far.
     pub fn losses(&self) -> ExportLosses {
         self.losses
     }
@@ -211,9 +214,9 @@ impl ExportReader {
         {
             self.losses.unresolved += 1;
         }
-        // Two leases may have added the same object, which then stays until both have ended. The
-        // result of a conflict function may equal no sibling, and then lasts as long as any sibling
-        // does.
+        // Two leases may have added the same object of a bag, as two siblings with equal values.
+        // The object then stays until both leases have ended. A conflict function may return a
+        // value that equals no sibling. That value lasts as long as any sibling does.
         let of_copies = entries.iter().filter(is_shown).map(|entry| self.lifespan(entry)).max();
         let lifespan = of_copies.or_else(|| entries.iter().map(|it| self.lifespan(it)).max())?;
         // If the record has siblings, `shown` is a new copy. Keep the equal sibling instead, which
@@ -232,8 +235,8 @@ impl ExportReader {
         }
     }
 
-    /// Returns the end of the latest term of `lease`. If the lease has ended since the snapshot
-    /// began, returns the time of the snapshot.
+    /// Returns the time at which `lease` ends unless it is renewed again. If the lease has ended
+    /// since the snapshot began, returns the time of the snapshot.
     fn end_of_term(&self, lease: LeaseId) -> Millis {
         let map = self.snapshot.records.map.pin();
         let found = ClientLease::read(lease, &|key, visit| {
@@ -247,8 +250,9 @@ impl ExportReader {
 
 /// Returns the records in the content of a key.
 ///
-/// Even a table without collections can have pages here: a user's key may have the form of a
-/// collection's record, and the store then packs it into a page. Such records are copied out.
+/// Even a table without collections can have a stored collection here. A user's key may look like
+/// the encoded key of a collection's record, and the store then packs it into a page. Such records
+/// are copied out of their page.
 fn records_of(content: SnapshotKey) -> impl Iterator<Item = Record> {
     let mut packed = Vec::new();
     if let Some(stored) = &content.collection {

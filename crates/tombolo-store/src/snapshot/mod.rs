@@ -4,8 +4,8 @@
 //! writers for the seconds that reading takes. Redis forks for this. Here, the writer saves the old
 //! content of a key before changing it.
 //!
-//! A [`CowSnapshot`] walks the keys in the order of their positions. Suppose that the walk has
-//! passed `a` but not `z`, and a client overwrites both:
+//! A [`CowSnapshot`] walks the keys in the order of their *positions*, which are derived from their
+//! hashes. Suppose that the walk has passed `a` but not `z`, and a client overwrites both:
 //!
 //! - The walk has already read `a`, so the writer does nothing.
 //! - Before the first change of `z`, the writer queues the old content of `z` for the snapshot
@@ -21,11 +21,12 @@
 //!
 //! The walk does not need the table's lock. A key that it reads has not changed, and cannot change
 //! while the walk has the snapshot's lock. In the lock order, that lock comes before the locks of
-//! large collections. The walk never waits for a busy entry, because a busy key is noted as
-//! changed.
+//! large collections. The walk never waits for a *busy* key, one that the writer is editing,
+//! because the writer has noted that key as changed before.
 //!
-//! A snapshot also keeps the conflict policy and the visible owners of its moment. If a client
-//! lease ends while a backup is being read, the backup still has all records of that lease.
+//! A snapshot also keeps the conflict policy and the set of owners whose records were visible when
+//! it began. If a client lease ends while a backup is being read, the backup still has all records
+//! of that lease.
 
 pub(crate) mod export;
 
@@ -63,8 +64,9 @@ pub enum SnapshotUnit {
     Keys,
 }
 
-/// The error of a snapshot whose reader fell so far behind the writers that the preserved content
-/// exceeded the snapshot's memory limit. The snapshot is unusable; begin a new one.
+/// The error of a snapshot whose reader fell so far behind the writers that the old content that
+/// writers have saved for it exceeded the snapshot's memory limit. The snapshot is unusable; begin
+/// a new one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotOverrun;
 
@@ -144,7 +146,8 @@ impl SnapshotKey {
 /// [`ConcurrentStore::cow_snapshot`]: crate::ConcurrentStore::cow_snapshot
 pub struct CowSnapshot {
     records: Arc<TableMemory>,
-    /// The policy and the visible owners at the moment of the snapshot.
+    /// The conflict policy, and the owners whose records were visible, at the moment of the
+    /// snapshot.
     settings: ReadSettings,
     unit: SnapshotUnit,
     state: Arc<Mutex<SnapshotState>>,
@@ -153,22 +156,26 @@ pub struct CowSnapshot {
 /// The state of a snapshot, which its reader shares with the table's writer.
 struct SnapshotState {
     unit: SnapshotUnit,
-    /// The walk has read all keys whose position is below this one. Invariant: it never decreases.
+    /// The walk has read all keys whose position (place in the hash order) is below this one.
+    /// Invariant: it never decreases.
     passed: u128,
-    /// True if the reader keeps every record that it gets, as the export of a bag does. Every
-    /// record that the writer replaces then counts against `memory_limit` until the snapshot ends,
-    /// even if the walk has passed it.
+    /// True if the reader keeps every record that it gets, as the export of a bag does in order to
+    /// sort them. Every record that the writer replaces then counts against `memory_limit` until
+    /// the snapshot ends, even if the walk has passed it.
     reader_keeps_records: bool,
-    /// The keys that have changed since the snapshot began, each as its position and a second hash.
-    /// Keys that the walk has passed are listed only if `reader_keeps_records` is true.
+    /// The keys that have changed since the snapshot began, each identified by its position in the
+    /// walk and a second, independent hash. Keys that the walk has passed are listed only if
+    /// `reader_keeps_records` is true.
     changed: BTreeSet<(u64, u64)>,
-    /// The keys that wait for the reader, each with the bytes that it adds to `queued`. A key that
-    /// the walk has found adds 0, because the table shares its memory.
+    /// The keys that the snapshot's reader gets next, each with the bytes that it adds to `queued`.
+    /// Old content that the writer has saved adds its size. An unchanged key that the walk has
+    /// found adds 0, because it shares its memory with the table.
     ready: VecDeque<(SnapshotKey, usize)>,
-    /// Bytes of the content that the writer has preserved. Invariant: this is the sum of the sizes
-    /// in `ready`, unless `is_overrun` is true.
+    /// Bytes of the content in `ready` that the writer has saved before changing it. Invariant:
+    /// this is the sum of the sizes in `ready`, unless `is_overrun` is true.
     queued: usize,
-    /// Bytes of replaced pages and records that the reader may still have.
+    /// Bytes of the old pages and records that the writer has replaced, and that the snapshot's
+    /// reader may still keep allocated.
     pinned: usize,
     /// Limit in bytes for `queued`, `pinned` and `changed` together.
     memory_limit: usize,
@@ -208,7 +215,7 @@ impl CowSnapshot {
     ///
     /// With [`SnapshotUnit::Keys`], that is at most one key. With [`SnapshotUnit::Records`], each
     /// record is passed as a string. `now` is the table's time, by which expiry is decided, and
-    /// `offset` is the clock offset of that time.
+    /// `offset` converts the table's times to those that users see.
     pub fn for_each_value(
         &self,
         content: SnapshotKey,
@@ -248,8 +255,8 @@ impl SnapshotState {
         let step = pin.step(from);
         let mut end = step.next.map_or(END, u128::from);
         let mut found: Vec<_> = step.items.collect();
-        // Skip changed keys before reading them. Such an entry may be busy, and its writer may be
-        // waiting for the snapshot's lock, so waiting for the entry would deadlock.
+        // Skip changed keys before reading them. The writer may be editing such a key, and may
+        // itself be waiting for the snapshot's lock, so waiting for the entry would deadlock.
         found
             .retain(|(position, entry)| !self.changed.contains(&(*position, xxh3_64(entry.key()))));
         found.sort_unstable_by(|(a, one), (b, other)| (a, one.key()).cmp(&(b, other.key())));
@@ -280,7 +287,8 @@ impl SnapshotState {
         }
     }
 
-    /// Marks the snapshot as overrun, and frees its queue, if it exceeds its memory limit.
+    /// If the snapshot exceeds its memory limit, makes it fail with [`SnapshotOverrun`], and frees
+    /// its queue.
     fn check_memory_limit(&mut self) {
         if self.queued + self.pinned + OVERHEAD * self.changed.len() > self.memory_limit {
             self.is_overrun = true;
@@ -314,8 +322,9 @@ impl SnapshotState {
     }
 }
 
-/// Returns true for the internal records of a client lease, which are not user data. They are
-/// usually hidden, but become visible for a moment after a table is altered to stop hiding owners.
+/// Returns true for the internal records of a client lease, which are not user data. Readers
+/// usually do not see them. They become visible for a moment when a table is altered so that it no
+/// longer hides the records of owners that are down.
 fn is_of_lease(key: &[u8]) -> bool {
     key.starts_with(&LeaseId::RECORDS)
 }
@@ -360,7 +369,8 @@ impl OpenSnapshots {
 
     /// Lets each snapshot save the content of `key` before the writer changes it.
     ///
-    /// Call this before marking the key's entry as busy, and without the lock of any collection.
+    /// Call this before marking the key's entry as busy, which makes readers wait, and without the
+    /// lock of any collection.
     #[inline]
     pub(crate) fn preserve(&mut self, records: &TableMemory, key: &[u8]) {
         if !self.0.is_empty() {
@@ -369,8 +379,9 @@ impl OpenSnapshots {
         }
     }
 
-    /// Charges every snapshot for `bytes` of pages that the writer had to copy because they were
-    /// shared. The writer cannot tell which snapshot or reader has the old pages.
+    /// Adds `bytes` to the memory use of every snapshot. They are the size of old pages that the
+    /// writer has replaced by copies, because someone else still had a reference to them. All
+    /// snapshots are charged, because the writer cannot tell which snapshot or reader that is.
     #[inline]
     pub(crate) fn pin(&self, bytes: usize) {
         self.each(|state| state.pinned += bytes);

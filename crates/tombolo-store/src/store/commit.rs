@@ -1,6 +1,12 @@
 //! The second half of every write: makes the edits of the open keys visible to readers, and updates
 //! the table's totals.
 //!
+//! The *open* keys are those that the writer has opened for editing since the last commit
+//! (`edit.rs`). The *totals* are the table's counts of keys and bytes. A key's entry in the map is
+//! *busy* while it has a mark that makes readers wait. A *batch* is a group of changes that readers
+//! see at once. A *short* batch has few changes and may make readers wait, and a *long* batch must
+//! not.
+//!
 //! A commit of one key is a single step: the map gets the key's new entry, or the key's collection
 //! stops being busy.
 //!
@@ -20,17 +26,20 @@
 //! 2. One atomic store sets the flag, which all pending entries of the batch share.
 //! 3. The new entries replace the pending ones.
 //!
-//! Pending entries cost a third more than busy marks. A short batch uses one only for a key that
-//! gains a collection, or whose collection a reader still has.
+//! Pending entries cost a third more than busy marks. A short batch uses a pending entry only for a
+//! key that gains a collection, or whose collection had to be copied because a reader still has a
+//! reference to it.
 //!
 //! Invariant: a reader that has seen one change of a batch sees all of its changes from then on.
 //!
 //! # Bags
 //!
-//! A reader must not find an object in the map and miss it in the bag index, or the reverse. So the
-//! writer locks the index before a change becomes visible in the map, and unlocks it once the index
-//! has the change too. A large batch would block readers for long. Its changes are therefore
-//! applied to a copy of the index beforehand, and the commit only swaps the copy in.
+//! In a *bag*, a key has several values, its *objects*, which a separate index lists
+//! (`collections/bag.rs`). A reader must not find an object in the map and miss it in the bag
+//! index, or the reverse. So the writer locks the index before a change becomes visible in the map,
+//! and unlocks it once the index has the change too. A large batch would block readers for long.
+//! Its changes are therefore applied to a copy of the index beforehand, and the commit only swaps
+//! the copy in.
 
 use super::ConcurrentStore;
 use super::edit::CommitMarker;
@@ -43,8 +52,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tombolo_core::{BatchKind, EntryRef, LeaseId, Replacement, Store};
 
-/// Approximate bytes that an object takes in the bag index, in addition to its value and three
-/// copies of its record's key.
+/// Approximate bytes that one object (value) of a bag takes in the bag's index, in addition to the
+/// value itself and three copies of its record's key.
 const INDEX_OVERHEAD: usize = 60;
 
 impl ConcurrentStore {
@@ -67,7 +76,8 @@ impl ConcurrentStore {
         }
     }
 
-    /// Removes the queued records from the ordered index, unless they have a value now.
+    /// Removes the records in `at_commit.index_removals` from the table's sorted index of keys,
+    /// except those that have a value after the commit.
     #[cold]
     fn apply_index_removals(&mut self) {
         for record in mem::take(&mut self.at_commit.index_removals) {
@@ -79,8 +89,9 @@ impl ConcurrentStore {
         }
     }
 
-    /// Commits the only open key, if there is one. The two usual cases are inlined: a key without a
-    /// collection, and a collection whose edits in place have changed no total except its bytes.
+    /// Commits when at most one key was edited. The two usual cases are inlined: the key has no
+    /// collection, or its collection was edited in place and only the collection's size in bytes
+    /// has changed.
     #[inline(always)]
     fn publish_one(&mut self) {
         let Some(open) = self.open.keys.first_mut() else { return };
@@ -111,12 +122,14 @@ impl ConcurrentStore {
         self.records.count_change();
     }
 
-    /// Commits several keys atomically, together with any change of the visible owners.
+    /// Commits several keys atomically. If the batch changes which owners' records readers may see,
+    /// that change takes effect at the same moment.
     #[inline(never)]
     fn publish_together(&mut self) {
         self.prepare_bag_commit();
-        // A bag cannot use busy marks. Its readers look up records while they have the lock of the
-        // bag index, which this commit needs, so they would deadlock.
+        // A bag cannot mark its keys as busy. A reader of a bag looks up records while it has the
+        // lock of the bag index. It would wait for a busy key, while this commit waits for that
+        // lock.
         let is_short = matches!(self.batch, Some(BatchKind::Short | BatchKind::Direct))
             && self.records.bag.is_none();
         // A read of several keys is retried if it overlaps a commit, and in the end takes the
@@ -165,8 +178,10 @@ impl ConcurrentStore {
         self.records.collections.end_commit();
     }
 
-    /// Puts the new entry of a key into the map as a pending entry. Does nothing if the key needs
-    /// no new entry, or if its old entry is busy, so that readers are waiting anyway.
+    /// Puts a [pending](Record::pending) entry for the key `closed` into the map. It shows the
+    /// key's old entry to readers until `flag` is set, and then the new entry. Does nothing if the
+    /// key needs no new entry, or if its old entry is marked as busy, so that readers are waiting
+    /// anyway.
     #[inline]
     fn store_pending(&mut self, closed: &mut ClosedKey, flag: &mut Option<Arc<AtomicBool>>) {
         if closed.entry.is_none() {
@@ -187,8 +202,8 @@ impl ConcurrentStore {
         }
     }
 
-    /// Commits an open key without a collection, but leaves its string busy so that readers wait.
-    /// Also updates the totals.
+    /// Commits an edited key that has no collection, and updates the table's totals. The key's
+    /// string stays marked as busy, so that readers wait until all keys of the batch are committed.
     #[inline]
     fn store_busy_string(&mut self, number: usize) {
         let open = &mut self.open.keys[number];
@@ -255,15 +270,16 @@ impl ConcurrentStore {
         }
     }
 
-    /// Returns true if the table is a bag, and `record` is one of its objects and not an internal
-    /// record of a lease.
+    /// Returns true if the table is a bag (a table with several values, or *objects*, for each
+    /// key), and `record` stores one of those objects. The other records of a bag are the internal
+    /// ones of client leases.
     #[inline]
     fn is_object(&self, record: &[u8]) -> bool {
         self.records.bag.is_some() && !record.starts_with(&LeaseId::RECORDS)
     }
 
-    /// Remembers the owners that `record` has before an edit, so that the commit can update the bag
-    /// index.
+    /// In a bag, remembers the owners of the versions of `record` before an edit. The bag's index
+    /// lists the records of each owner, and the commit must update those lists.
     #[inline(never)]
     pub(crate) fn note_bag_change(&mut self, record: &[u8]) {
         if self.is_object(record) {
@@ -272,8 +288,8 @@ impl ConcurrentStore {
         }
     }
 
-    /// Calls `publish`, which makes the open keys visible. In a bag, this happens under the lock of
-    /// the bag index, and the index is updated before the lock is released.
+    /// Calls `publish`, which makes the edited keys visible. In a bag, this happens under the lock
+    /// of the bag index, and the index is updated before the lock is released.
     #[inline(always)]
     fn with_bag_index(&mut self, publish: impl FnOnce(&mut Self)) {
         let records = self.records.bag.is_some().then(|| Arc::clone(&self.records));
@@ -287,8 +303,8 @@ impl ConcurrentStore {
         }
     }
 
-    /// Applies the changes of a large batch to a copy of the bag index, before readers have to
-    /// wait.
+    /// If the table is a bag and the batch is large, applies the batch's changes to a copy of the
+    /// bag's index. The commit then only swaps the copy in, so readers wait only briefly.
     fn prepare_bag_commit(&mut self) {
         let Some(index) = &self.records.bag else { return };
         let mut changes = mem::take(&mut self.bag_changes);
@@ -314,7 +330,7 @@ impl ConcurrentStore {
     }
 }
 
-/// An open key after its last edit.
+/// A key whose edits are finished, and that the commit has not shown to readers yet.
 struct ClosedKey {
     number: usize,
     collection: ClosedCollection,

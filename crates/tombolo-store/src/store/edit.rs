@@ -11,6 +11,8 @@
 //! that key need no lookup. A key that was only read is closed when the next key is opened. So only
 //! the changed keys and the last key can make their readers wait until the commit.
 //!
+//! A key's entry in the map is *busy* while it has a mark that makes its readers wait.
+//!
 //! Readers borrow a string without a lock, so a string never changes in place. The new string waits
 //! in its [`OpenKey`] until the commit. What happens to a collection depends on the [`BatchKind`]:
 //!
@@ -22,7 +24,8 @@
 //!
 //! A *batch* here is a group of changes that readers see at once, not a pipeline of commands.
 //! [`BatchKind::of`] chooses `Short` or `Long` by the size of the changes, so the commit of a long
-//! script that writes little is `Short`. The collections of a bag are always edited in a clone.
+//! script that writes little is `Short`. `Direct` is the batch of a direct transaction. In a bag (a
+//! table with several values for each key), collections are always edited in a clone.
 //!
 //! Invariant: the writer reads an open key only through its [`OpenKey`]. The entry in the map lacks
 //! the edits. It may also be busy until the commit, so the writer would wait for itself.
@@ -52,14 +55,15 @@ use tombolo_data::{Collection, KeyView, OpenKeys};
 
 const IN_BATCH: &str = "only a commit closes a key, so readers would wait for ever";
 
-/// Number of open keys that are searched linearly, which is faster than a hash table for so few.
+/// The first this many keys of an [`OpenKeyList`] are searched linearly, which is faster than a
+/// hash table for so few.
 const UNINDEXED_KEYS: usize = 8;
 
-/// A list whose capacity exceeds this many items is freed after a commit. Smaller lists keep their
-/// memory for the next batch.
+/// After a commit, a list of the [`OpenKeyList`] or the [`Journal`] is freed if its capacity
+/// exceeds this many items. Smaller lists keep their memory for the next batch.
 const RETAINED_ITEMS: usize = 64;
 
-/// The same limit for buffers, in bytes.
+/// Like [`RETAINED_ITEMS`], for the buffers of bytes.
 const RETAINED_BYTES: usize = 16 << 10;
 
 /// The handle through which the core edits the records of one key; from
@@ -112,16 +116,17 @@ impl KeyCursor for StoreCursor<'_> {
         let StoreCursor { store, key, number } = self;
         debug_assert_eq!(*page.key, **key, "the page belongs to the open key");
         debug_assert_ne!(store.batch, Some(BatchKind::Direct), "an adoption cannot be undone");
-        // An ordered index needs an entry for each record, so such a table cannot adopt entire
-        // pages.
+        // A table with a sorted index of keys must add each record to that index, so it cannot take
+        // over an entire page at once.
         if store.records.index.is_some() {
             return false;
         }
         let number = *number.get_or_insert_with(|| store.open_number(key));
         let OpenKey { string, collection, .. } = &mut store.open.keys[number];
-        // A page that is an entire key says that the sender has no string under that key. The
-        // sender may have deleted this node's string. The sync must then remove the string in the
-        // same step that adds the records, so the page is refused.
+        // `is_entire_key` means that the page is all that the sender has under this key, so the
+        // sender has no string there. If this node has a string, the sender may have deleted it.
+        // The sync must then remove the string in the same step that adds the records, so the page
+        // is refused.
         !(page.is_entire_key && string.is_some())
             && collection.adopt(&IncomingPage::already_checked(page), records)
     }
@@ -149,16 +154,18 @@ impl ConcurrentStore {
         if let Some(number) = self.open.switch_to(hash, key) {
             return number;
         }
-        // Preserve the key even if it will only be read, because opening makes it busy. A
-        // snapshot's walk would otherwise wait for the busy entry while it has the snapshot's lock,
-        // and opening the next key would wait for that lock.
+        // Let the snapshots in progress save the key's content, even if the key will only be read.
+        // Opening marks the entry as busy, and a snapshot skips only the keys that it has saved. It
+        // would otherwise wait for this entry while it has the snapshot's lock, and the writer
+        // would wait for that lock when it opens the next key.
         self.snapshots.preserve(&self.records, key);
         let number = self.open.push(hash, key);
         let Some(entry) = self.writer.get_hashed(hash, key) else { return number };
         let open = &mut self.open.keys[number];
         open.string = entry.string().cloned();
-        // Readers of a bag look up records while they have the lock of the bag index, which the
-        // commit needs. Making them wait for a busy collection would deadlock.
+        // A `Long` batch edits a clone, so that readers need not wait. So does a bag: its readers
+        // look up records while they have the lock of the bag index, which the commit needs. Making
+        // them wait for the commit would deadlock.
         let edits_clone = self.batch == Some(BatchKind::Long) || self.records.bag.is_some();
         match entry.collection() {
             Some(collection) if edits_clone => open.collection.open_clone(collection),
@@ -171,7 +178,8 @@ impl ConcurrentStore {
         number
     }
 
-    /// Returns `key` with its edits, if it is open.
+    /// Returns the uncommitted state of `key`, if the writer has opened that key since the last
+    /// commit.
     #[inline]
     pub(crate) fn opened(&self, key: &[u8]) -> Option<&OpenKey> {
         if self.open.keys.is_empty() {
@@ -223,8 +231,8 @@ impl ConcurrentStore {
         true
     }
 
-    /// Replaces versions of the string of the open key `number`: removes those that `removes`
-    /// selects, and adds `new`.
+    /// Replaces versions of the string of the key with the index `number` in the [`OpenKeyList`]:
+    /// removes those that `removes` selects, and adds `new`.
     #[inline(never)]
     fn edit_string(
         &mut self,
@@ -277,8 +285,9 @@ impl ConcurrentStore {
     /// removed its last one.
     ///
     /// A range read skips records without a visible value, so a record may enter the index before
-    /// the commit. It must not leave the index before the commit, so removals are queued. In a
-    /// direct transaction insertions are queued too, because a rollback may undo them.
+    /// the commit. It must not leave the index before the commit, so removals are queued. The
+    /// commit removes a queued record only if it has no value by then. A direct transaction also
+    /// queues the records that it inserts, because a rollback may take their values away again.
     #[cold]
     fn update_index(&mut self, record: &[u8], has_value: bool) {
         let Some(index) = self.records.index_of(record) else { return };
@@ -327,23 +336,25 @@ pub(crate) struct OpenKeyList {
     pub(crate) keys: Vec<OpenKey>,
     /// The bytes of all open keys, concatenated.
     pub(crate) key_bytes: Vec<u8>,
-    /// A hash index of the numbers of the keys after the first [`UNINDEXED_KEYS`].
+    /// A hash index that finds a key's index in `keys`. It leaves out the first [`UNINDEXED_KEYS`]
+    /// keys, which are searched linearly.
     ///
-    /// Invariant: every such key is in the index, except possibly the `current` one.
+    /// Invariant: every later key is in the index, except possibly the `current` one.
     index: HashTable<usize>,
     /// The number of the key that was opened last.
     current: usize,
 }
 
 impl OpenKeyList {
-    /// Returns the number of `key`, if that is the key that was opened last.
+    /// Returns the index of `key` in `keys`, if `key` is the key that was opened last.
     #[inline]
     pub(crate) fn current(&self, key: &[u8]) -> Option<usize> {
         let open = self.keys.get(self.current)?;
         (self.key_bytes[open.bytes.clone()] == *key).then_some(self.current)
     }
 
-    /// Returns the number of `key`, if that is open and not the [current](Self::current) key.
+    /// Returns the index of `key` in `keys`, if it is in the list. The [current](Self::current) key
+    /// may not be found, so the caller must check that key first.
     #[inline(never)]
     pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<usize> {
         let OpenKeyList { keys, key_bytes, index, .. } = self;
@@ -351,9 +362,9 @@ impl OpenKeyList {
         (0..keys.len().min(UNINDEXED_KEYS)).find(is).or_else(|| index.find(hash, is).copied())
     }
 
-    /// Makes `key` the current key and returns its number, if `key` is already open. After `None`,
-    /// the caller must [push](Self::push) the key. Either way, the last key is closed if it was
-    /// only read.
+    /// If `key` is already in the list, makes it the current key and returns its index. After
+    /// `None`, the caller must [push](Self::push) the key. Either way, the last key of the list is
+    /// first removed if it was only read, so that its readers can continue.
     #[inline]
     fn switch_to(&mut self, hash: u64, key: &[u8]) -> Option<usize> {
         if self.keys.is_empty() {
@@ -367,7 +378,7 @@ impl OpenKeyList {
         self.find(hash, key).inspect(|number| self.current = *number)
     }
 
-    /// Adds `key` without any content, as the current key. Returns its number.
+    /// Adds `key` without any content, as the current key. Returns its index in `keys`.
     #[inline]
     pub(crate) fn push(&mut self, hash: u64, key: &[u8]) -> usize {
         debug_assert!(
@@ -422,7 +433,7 @@ impl OpenKeyList {
     }
 }
 
-/// An open key, with its uncommitted edits.
+/// A key that the writer has opened for editing, with its uncommitted string and collection.
 pub(crate) struct OpenKey {
     /// The range of the key's bytes in [`OpenKeyList::key_bytes`].
     pub(crate) bytes: Range<usize>,
@@ -430,8 +441,8 @@ pub(crate) struct OpenKey {
     pub(crate) string: Option<Record>,
     pub(crate) is_string_changed: bool,
     pub(crate) collection: OpenCollection,
-    /// Set during a commit of several keys, if the commit must update this key's entry again after
-    /// the batch has become visible.
+    /// How a commit of several keys has hidden this key's change from readers, if the commit must
+    /// remove that marker from the map once all keys are ready.
     pub(crate) marker: Option<CommitMarker>,
 }
 
@@ -441,17 +452,19 @@ pub(crate) enum CommitMarker {
     /// The map has a [pending](Record::pending) entry, through which readers still see the old
     /// content.
     Pending,
-    /// The map has a busy string, for which readers wait. That is the new string, or the old one if
-    /// the key is being removed.
+    /// The map has a string that is marked as busy, so readers wait. That is the new string, or the
+    /// old one if the key is being removed.
     Busy,
 }
 
 /// The changes of a batch that affect the entire table, and take effect at the commit.
 #[derive(Default)]
 pub(crate) struct TableChanges {
-    /// The visible owners, if the batch changes them.
+    /// The owners whose records readers may see, if the batch changes them. `Some(None)` lets
+    /// readers see the records of all owners.
     pub(crate) owners: Option<Option<Arc<VisibleOwners>>>,
-    /// The value of `TableMemory::hidden_keys`, if the batch changes it.
+    /// The new number of keys that readers do not see because their owners are down, if the batch
+    /// changes it. See `TableMemory::hidden_keys`.
     pub(crate) hidden_keys: Option<usize>,
     /// The records that must leave the ordered index if they have no value after the commit.
     pub(crate) index_removals: Vec<Box<[u8]>>,
@@ -460,7 +473,7 @@ pub(crate) struct TableChanges {
 /// The undo log of a direct transaction. The oldest edit comes first.
 #[derive(Default)]
 pub(crate) struct Journal {
-    /// The edits, each with the number of its open key.
+    /// The edits, each with the index of its key in the [`OpenKeyList`].
     edits: Vec<(usize, Undo)>,
     /// The old versions of the edited records of collections, each with the range of its value in
     /// `bytes`.
@@ -476,15 +489,16 @@ impl Journal {
         self.edits.len()
     }
 
-    /// Saves the old `string` of the open key with the number `key`.
+    /// Saves the old `string` of a key before an edit. `key` is the key's index in the
+    /// [`OpenKeyList`].
     #[inline]
     fn save_string(&mut self, key: usize, string: Option<Record>) {
         self.edits.push((key, Undo::String(string)));
     }
 
-    /// Begins the undo entry for an edit of the record `subkey`, in the open key with the number
-    /// `key`. The caller must then pass each old version of the record to
-    /// [`Journal::save_version`].
+    /// Begins the undo entry for an edit of the record `subkey` of a collection. `key` is the
+    /// collection's index in the [`OpenKeyList`]. The caller must then pass each old version of the
+    /// record to [`Journal::save_version`].
     #[inline]
     fn begin_subkey(&mut self, key: usize, subkey: Subkey<'_>, bounds: Option<UndoBounds>) {
         let name = append(&mut self.bytes, subkey.name);
@@ -565,7 +579,9 @@ enum Undo {
         /// Index of the record's first old version in `Journal::versions`. Its versions end where
         /// those of the next edit begin.
         first_version: usize,
-        /// The collection's bounds before the edit, if the collection was large.
+        /// If the collection was large: its earliest and latest write times, and the latest write
+        /// of each origin, from before the edit. Writing the old versions back does not restore
+        /// these.
         bounds: Option<UndoBounds>,
     },
 }

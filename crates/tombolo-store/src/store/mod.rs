@@ -7,13 +7,14 @@
 //! This file has the rest of the `Store` trait:
 //!
 //! - **Queries about collections.** The core does not know how records form a collection, so it
-//!   asks the store, for example whether a range tombstone covers a record.
+//!   asks the store, for example whether a range tombstone has deleted a record.
 //! - **Walks** over all records, for syncs and garbage collection. Unlike a reader's scan, they
 //!   yield every version, including tombstones and expired values.
 //! - **Compaction,** which moves records out of sparsely used parts of the heap.
 //!
-//! Invariant: queries and walks include the uncommitted edits of the open batch. They read an open
-//! key from its `OpenKey`, and not from the map.
+//! Invariant: queries and walks include the uncommitted edits of the current *batch*, the group of
+//! changes that readers will see at once. A key that the writer is editing is *open*, and its edits
+//! are not in the hash map yet. Queries and walks therefore read such a key from its `OpenKey`.
 
 mod commit;
 mod edit;
@@ -54,22 +55,24 @@ pub const SHARDS: usize = 1 << SHARD_BITS;
 
 const SHARD_BITS: u32 = 8;
 
-/// Number of slot groups that one step of a walk examines: about 300 keys.
+/// Number of slot groups of the hash map that one step of a walk over the table examines. A group
+/// has about five keys, so a step finds about 300 keys.
 const GROUPS_PER_STEP: u64 = 64;
 
 /// Maximum total size of the pages in one chunk of a sync, after unpacking them into records.
 ///
-/// A row of three bytes unpacks to a record with a full copy of the key, so the size limit of a
-/// frame does not bound this memory. A correct node stays below the limit: it stops filling a chunk
-/// at 32 KiB, and the last page unpacks to 6 MiB at most.
+/// A page stores its collection's key only once, and one element may take only three bytes in it.
+/// Unpacked, each element has a full copy of the key, so the size limit of a message does not bound
+/// this memory. A correct node stays below the limit: it stops filling a chunk at 32 KiB, and the
+/// last page unpacks to 6 MiB at most.
 const MAX_UNPACKED_CHUNK_BYTES: usize = 16 << 20;
 
 /// A step of a walk continues, if necessary across several shards, until it has examined this many
 /// records.
 const MIN_STEP_RECORDS: usize = 256;
 
-/// When a walk skips an entire page, this many elements count as one examined record, because only
-/// their dots were read.
+/// Converts a skipped page into work for [`MIN_STEP_RECORDS`]: this many of its elements count as
+/// one examined record. They are cheap, because the walk's caller has read only their dots.
 const ELEMENTS_PER_RECORD: usize = 8;
 
 /// The order in which a table can list its keys, which decides the indexes that the store keeps.
@@ -80,9 +83,10 @@ pub enum KeyOrder {
     Hashed,
     /// Byte order. Adding and removing keys costs more, overwriting does not.
     Ordered,
-    /// Byte order, for a bag. The key of each record consists of the bag's key and the identity of
-    /// one object. The store keeps a further index, which counts and pages the objects of a key in
-    /// logarithmic time.
+    /// Byte order, for a *bag*: a table in which a key has several values, its *objects*. Each
+    /// object is a record, whose key is the user's key followed by bytes that identify the object.
+    /// The store keeps a further index, which counts the objects of a key, and finds them by rank,
+    /// in logarithmic time.
     Bag,
 }
 
@@ -93,16 +97,19 @@ pub enum KeyOrder {
 pub struct ConcurrentStore {
     records: Arc<TableMemory>,
     writer: MapWriter<Record>,
-    /// The kind of the open batch, or `None` outside of a batch.
+    /// The kind of the current batch (a group of changes that readers see at once), or `None`
+    /// outside of a batch.
     batch: Option<BatchKind>,
-    /// The keys that were opened since the last commit, with their edits.
+    /// The keys that the writer has opened for editing since the last commit, with their edits.
     open: OpenKeyList,
     journal: Journal,
-    /// Changes of the entire table that wait for the commit.
+    /// Uncommitted changes that concern the entire table and not one key, such as which owners'
+    /// records readers may see.
     at_commit: TableChanges,
     bag_changes: BagChanges,
     compaction_progress: CompactionProgress,
-    /// Counts the values that arrive under watched keys, for `WATCH`.
+    /// Counts the values that are written under the keys which clients watch with `WATCH`, or are
+    /// blocked on.
     arrivals: Arrivals,
     snapshots: OpenSnapshots,
     range_deletes: RangeDeletes,
@@ -148,14 +155,14 @@ impl ConcurrentStore {
         self.writer.free_removed();
     }
 
-    /// Returns the entry of `key` in the map, if it has a collection. If the key is open, the entry
-    /// may be busy, and the caller must not read the collection.
+    /// Returns the entry of `key` in the map, if the key has a collection. If the writer has opened
+    /// the key, that collection may be in the middle of an edit, and the caller must not read it.
     #[inline]
     fn stored_collection(&self, key: &[u8]) -> Option<ItemRef<'_, Record>> {
         self.writer.get(key).filter(|entry| entry.is_collection())
     }
 
-    /// Returns the record of the collection `key`, with the edits so far.
+    /// Returns the block of memory with the collection `key`, including the uncommitted edits.
     fn current_collection(&self, key: &[u8]) -> Option<Record> {
         match self.opened(key) {
             Some(open) => open.collection.snapshot(),
@@ -163,10 +170,10 @@ impl ConcurrentStore {
         }
     }
 
-    /// Stops counting the collection `key` as a key, if it has expired at `now`. Returns the
-    /// deadline that has passed, but only once for each expiry.
+    /// If the collection `key` has expired at `now`, removes it from the table's count of keys.
+    /// Returns the collection's expiry time, but only in the first call for each expiry.
     ///
-    /// This uses the committed deadline, even if the open batch has written another one.
+    /// This uses the committed expiry time, even if the current batch has written another one.
     fn note_deadline(&self, key: &[u8], now: Millis) -> Option<Millis> {
         let entry = self.stored_collection(key)?;
         let counted = match self.opened(key) {
@@ -178,9 +185,11 @@ impl ConcurrentStore {
         self.records.collections.note_expiry(key, counted, has_string, now, current)
     }
 
-    /// Implements [`Store::announce_expiry`]: builds the keyspace notification for the expired
-    /// `records` of the hash `key`. Returns an empty notification if readers did not see these
-    /// records anyway, and `None` if all their fields still exist.
+    /// Implements [`Store::announce_expiry`]: builds the keyspace notification for `records`, the
+    /// expired records of some fields of the hash `key`.
+    ///
+    /// Returns an empty notification if readers did not see these records even before they expired.
+    /// Returns `None` if readers still see all these fields, because the fields have other records.
     fn announce_fields(&self, key: &[u8], records: &[&[u8]], time: Millis) -> Option<Vec<u8>> {
         let hash = Collection::at(self.current_collection(key)?, time)?;
         let mut fields = records.iter().filter_map(|it| self.field_in(&hash, it, time)).peekable();
@@ -214,8 +223,9 @@ impl ConcurrentStore {
         counts.then(|| subkey.element_name())
     }
 
-    /// Does one step of a walk from the cursor `from`, and returns the next cursor. If there is an
-    /// `offer`, it may take entire pages in place of their records, as in [`Store::walk_pages`].
+    /// Does one step of a walk from the cursor `from`, and returns the next cursor. The callback
+    /// `offer` gets entire pages of collections, and decides for each page whether `visit` must
+    /// still get its records. See [`Store::walk_pages`].
     fn walk_step(
         &self,
         from: &WalkCursor,
@@ -230,9 +240,9 @@ impl ConcurrentStore {
         while let Some(at) = next.take_if(|_| examined.get() < MIN_STEP_RECORDS) {
             next = self.walk_entries(&at, &examined, offer.as_deref_mut(), visit);
         }
-        // `walk_entries` has skipped the open keys. Visit those that belong to this step now, with
-        // their edits. Their order within the step does not matter, because no such walk continues
-        // after the commit.
+        // `walk_entries` has skipped the keys that the current batch has opened. Visit those that
+        // belong to this step now, with their uncommitted edits. Their order within the step does
+        // not matter, because a walk during a batch never continues after the commit.
         for open in &self.open.keys {
             let cursor = walk::cursor_at(self.records.map.position_of_hash(open.hash));
             if cursor >= from.position && next.as_ref().is_none_or(|next| cursor < next.position) {
@@ -265,8 +275,9 @@ impl ConcurrentStore {
         flow
     }
 
-    /// Visits the next few entries of the map, except those of open keys. Adds the work to
-    /// `examined`, and returns the next cursor.
+    /// Visits the next few key entries of the map, except those of the keys that the writer has
+    /// opened for editing. Adds the number of examined records to `examined`, and returns the next
+    /// cursor.
     fn walk_entries(
         &self,
         from: &WalkCursor,
@@ -344,8 +355,9 @@ impl ConcurrentStore {
         )
     }
 
-    /// Does one step of a compaction: replaces some records in the heap's closed arenas by copies.
-    /// `from` is 0 for the first step. Returns the `from` of the next step, or `None` at the end.
+    /// Does one step of a compaction: moves some records out of the sparsely used parts of the heap
+    /// that `compaction` is emptying. `from` is 0 for the first step. Returns the `from` of the
+    /// next step, or `None` at the end.
     pub fn compact(&mut self, from: u64, compaction: &mut Compaction) -> Option<u64> {
         block::clear_cache();
         if self.move_pages(compaction) {
@@ -365,8 +377,8 @@ impl ConcurrentStore {
         copies.iter().for_each(|copy| map.slot(copy.key()).put(copy.clone()));
         let next = next.unwrap_or(POSITIONS);
         if next >= POSITIONS {
-            // The map is done. The remaining steps move the table's deadline index and its bag
-            // index.
+            // The map is done. The remaining steps move the pages of two indexes: that of the
+            // collections' expiry times, and that of a bag's objects.
             map.free_removed();
             self.compaction_progress.deadlines = Some(0);
             self.compaction_progress.bag = Some((0, 0));
@@ -374,8 +386,8 @@ impl ConcurrentStore {
         Some(next)
     }
 
-    /// Moves some pages of the next tree that waits for the compaction. Returns false if no tree is
-    /// waiting.
+    /// Does one step of a compaction in the next waiting tree of pages, which belongs to a large
+    /// collection or to an index. Returns false if no tree is waiting.
     fn move_pages(&mut self, compaction: &mut Compaction) -> bool {
         let CompactionProgress { keys, within, deadlines, bag } = &mut self.compaction_progress;
         if let Some(key) = keys.last() {
@@ -550,8 +562,9 @@ impl Store for ConcurrentStore {
     fn note_expiry(&mut self, ttl_record: &[u8], time: Millis) -> bool {
         let Some(Subkey { key, .. }) = Subkey::parse(ttl_record) else { return false };
         let Some(deadline) = self.note_deadline(key, time) else { return false };
-        // The key expires with its collection, unless the key's string was visible up to that
-        // deadline. A string that expired earlier does not count, although it may still be stored.
+        // Report that the key has expired, unless the key also has a string that was still visible
+        // just before the collection's deadline. A string that expired earlier does not keep the
+        // key alive, although it may still be stored.
         let last = Millis(deadline.0.saturating_sub(1));
         let mut is_alone = true;
         self.entries(key, &mut |string| is_alone &= !string.is_visible(last));
@@ -677,14 +690,17 @@ impl TableMemory {
 /// steps.
 #[derive(Default)]
 pub(super) struct CompactionProgress {
-    /// The keys of the large collections that wait. The last one is in progress.
+    /// The keys of the large collections whose pages must still be moved. The last one is in
+    /// progress.
     keys: Vec<Box<[u8]>>,
-    /// Where to continue in that collection: the index of a tree, and a rank in the tree.
+    /// Where to continue in the collection that is in progress: the index of one of its trees, and
+    /// the index of an element in that tree.
     within: (usize, usize),
-    /// The rank at which to continue in the deadline index, while that index is waiting.
+    /// The element at which to continue in the index of the collections' expiry times. `None`
+    /// unless that index still has to be moved.
     deadlines: Option<usize>,
-    /// Where to continue in the bag index, while that index is waiting. It has the same form as
-    /// `within`.
+    /// Where to continue in the index of a bag's objects, in the same form as `within`. `None`
+    /// unless that index still has to be moved.
     bag: Option<(usize, usize)>,
 }
 

@@ -10,7 +10,8 @@ use tombolo_data::Collection as _;
 use tombolo_data::CollectionRecord;
 use tombolo_data::encoding::{CounterShard, CounterTotal};
 
-/// A write of the element with a number, or of the TTL record. It may keep older versions.
+/// A write of the element with the number `element`, or of the TTL record if that is `None`. With
+/// `keeps_siblings`, the old versions stay.
 #[derive(Clone, Debug)]
 struct Write {
     element: Option<u64>,
@@ -29,7 +30,8 @@ fn write() -> impl Strategy<Value = Write> {
 fn version(time: u64, value: Option<Vec<u8>>) -> Entry {
     let dot = Dot { origin: Incarnation(1 + time % 7 / 6), seq: time };
     let timestamp = Timestamp(time << 16);
-    // A TTL record usually names its original write, and its page is then read by a faster path.
+    // A TTL record usually names the earlier write that created it, and its page is then read by a
+    // faster path.
     let is_ttl_record = value.as_deref().and_then(TtlRecord::parse).is_some();
     let original = OriginalWrite { timestamp: Timestamp(1), origin: dot.origin };
     let original = (is_ttl_record && !time.is_multiple_of(5)).then_some(original);
@@ -128,7 +130,8 @@ proptest! {
                 prop_assert_eq!(reading(&copy, time), reading(&large, time));
                 break;
             }
-            // Reading may hide elements for good, so each reader gets a copy.
+            // A read of a large collection applies its expiry to the shared state, so each read
+            // gets a copy.
             for now in [time, time + 10, time + 50] {
                 let expected = reading(&LargeSlot::copy(b"key", Some(&large)), now);
                 prop_assert_eq!(record.as_ref().and_then(|it| reading(it, now)), expected);

@@ -1,11 +1,13 @@
-//! Records whose values are pages: building them from pieces, and resizing them in place.
+//! Records whose values are pages: building them from several slices of bytes (*pieces*), and
+//! resizing them in place.
 //!
 //! A write to a collection usually changes the length of a page by a few bytes. Allocating a new
 //! block each time would copy the entire page. So the block of such a record may have *slack*, free
 //! space behind the value, into which [`Record::resize`] grows the page.
 //!
-//! Invariant: the value is always fully initialised, and changes only while no other owner can read
-//! it. [`ValueFiller`] ensures the first part, and [`Record::is_shared`] the second.
+//! Invariant: the value is always fully initialised, and changes only while no other reference to
+//! the record can read it. [`ValueFiller`] ensures the first part, and [`Record::is_shared`] the
+//! second.
 
 use super::{BUSY, COLLECTION, HEADER, Header, LONG_KEY, OptionalFields, REFERENCES, Record};
 use crate::block;
@@ -14,8 +16,9 @@ use std::slice;
 use std::sync::atomic::Ordering;
 use tombolo_core::{EntryRef, Incarnation, Millis, Timestamp};
 
-/// The reference version of a page. Rows store their dots and timestamps as distances from it,
-/// which makes them short.
+/// The dot and the timestamp from which a page of a collection counts. The page's rows, one for
+/// each version, store their dots and timestamps as distances from the anchor, which makes them
+/// short.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(C, packed(4))]
 pub(crate) struct Anchor {
@@ -25,7 +28,7 @@ pub(crate) struct Anchor {
 }
 
 impl Anchor {
-    /// The anchor of records without rows.
+    /// A placeholder for a record that has no page, or only empty ones.
     pub(crate) const NONE: Anchor =
         Anchor { seq: 0, timestamp: Timestamp(0), origin: Incarnation(0) };
 
@@ -53,7 +56,7 @@ impl ValueFiller<'_> {
         assert!(filler.0.is_empty(), "the pieces fill the value");
     }
 
-    /// Appends a piece. Panics if there is no room for it.
+    /// Appends the bytes `piece` to the value. Panics if there is no room for them.
     #[inline(always)]
     pub(crate) fn put(&mut self, piece: &[u8]) {
         if !piece.is_empty() {
@@ -67,8 +70,8 @@ impl ValueFiller<'_> {
     }
 }
 
-/// Returns the slack, in size classes, that rounds the block of a record with `length` bytes up to
-/// a multiple of `step`. `step` must be a power of two.
+/// Returns the free space that rounds the block of a record with `length` bytes up to a multiple of
+/// `step` bytes. The result is in units of [`block::CLASS_SPACING`]. `step` must be a power of two.
 #[inline]
 fn slack_classes(length: usize, step: usize) -> u8 {
     // The heap puts 8 bytes before each block.
@@ -80,7 +83,8 @@ impl Record {
     /// block is soon reused by another leaf.
     pub(crate) const LEAF_STEP: usize = 128;
 
-    /// The largest step for [`Record::resize`].
+    /// The largest `step` for [`Record::resize`], which is the granularity of a block's size in
+    /// bytes.
     pub(crate) const MAX_STEP: usize = 128 * block::CLASS_SPACING;
 
     /// Creates the record of the collection `key`, whose value is `head` and then the `pieces`.
@@ -112,7 +116,7 @@ impl Record {
         )
     }
 
-    /// The anchor of the record's pages.
+    /// Returns the dot and the timestamp from which the pages in this record count.
     #[inline]
     pub(crate) fn anchor(&self) -> &Anchor {
         // SAFETY: Only `set_anchor` writes the anchor, through `&mut` of the sole owner or of a
@@ -157,13 +161,14 @@ impl Record {
         self.resize(self.header().value_length(), step)
     }
 
-    /// Returns true if the record has another owner.
+    /// Returns true if another reference can read the record, so that it must not be changed in
+    /// place.
     #[inline]
     pub(crate) fn is_shared(&self) -> bool {
         // `Acquire` makes the reads of all former owners happen before the writes of this one.
         let count = self.header().count.load(Ordering::Acquire);
-        // A lent record has two references, but the map's does not count: nobody can read the value
-        // through it.
+        // A record that the map has lent to the writer has two references, but the map's does not
+        // count: nobody can read the value through it.
         count & REFERENCES > 1 + u32::from(count & BUSY != 0)
     }
 
