@@ -25,8 +25,8 @@ pub(super) const TEXTS: &str = tombolo_node::FUNCTION_TEXTS;
 /// Length of a digest in hexadecimal digits.
 const DIGEST_DIGITS: usize = 20;
 
-/// Maximum size of the cache of decisions, in bytes. Each entry counts [`DECISION_OVERHEAD`]
-/// besides its value.
+/// Maximum size of [`LuaInterpreter::decided`], the cache of the conflict functions' results, in
+/// bytes. Each entry counts [`DECISION_OVERHEAD`] besides its value.
 const MAX_CACHED_DECISION_BYTES: usize = 16 << 20;
 const DECISION_OVERHEAD: usize = 160;
 
@@ -39,8 +39,9 @@ type Decision = Result<Option<Vec<u8>>, String>;
 /// Runs Lua conflict functions for the node.
 pub(super) struct LuaInterpreter {
     node: Weak<Node>,
-    /// Recent decisions by the hash of their inputs, and their total size in bytes. Every read of a
-    /// key in conflict needs the decision, until the resolution is written.
+    /// A cache of recent results of conflict functions, and its size in bytes. The cache's key is a
+    /// hash of the function, the record's key and the conflicting values. Without the cache, every
+    /// read of a key in conflict would run Lua, until the resolution is written.
     decided: Mutex<(HashMap<String, Decision>, usize)>,
 }
 
@@ -79,7 +80,8 @@ impl Interpreter for LuaInterpreter {
     }
 }
 
-/// Returns the name of the function `NAME@DIGEST`, and the text of its library.
+/// Splits `function`, which has the form `NAME@DIGEST`. Returns `NAME`, and the library text that
+/// [`TEXTS`] has for the digest. Returns `None` if there is no digest or no such text.
 fn find<'f>(node: &Node, function: &'f str) -> Option<(&'f str, Value)> {
     let (name, digest) = function.split_once('@')?;
     Some((name, node.raw_table(TEXTS)?.get(digest.as_bytes())?))
@@ -140,12 +142,13 @@ pub(crate) async fn prepare(
     Ok(())
 }
 
-/// Does the same as [`prepare`] for a table that a client creates, perhaps not for the first time.
+/// Does the same as [`prepare`] for a request to create a table, which may already exist.
 ///
 /// If the table exists with `lua(NAME@DIGEST)`, then a request for `lua(NAME)` becomes that policy,
-/// whatever the library is now. So an application can load its library and create its table at each
-/// start. Only `TOMBOLO ALTER` gives the table a new text. Otherwise the old and the new version of
-/// an application would keep replacing each other's function during a deployment.
+/// even if the library has been replaced since. So an application can load its library and create
+/// its table at each start. Only `TOMBOLO ALTER` gives the table a new text. Otherwise the old and
+/// the new version of an application would keep replacing each other's function during a
+/// deployment.
 pub(super) async fn prepare_create(
     node: &Node,
     table: &str,

@@ -40,8 +40,9 @@ impl ServerState {
 
     /// Sets the eviction policy of all numbered databases, on every node.
     ///
-    /// Returns the write to the table of settings. A node that has acknowledged it also has the
-    /// altered tables, because those changes are sent first.
+    /// Returns the internal table of settings, and the receipt of the write that stores the policy
+    /// there. The caller need only wait for that write: the tables' new configurations are sent
+    /// first, so a node that has acknowledged the write has those too.
     pub(crate) async fn set_eviction_policy(
         &self,
         evict: Evict,

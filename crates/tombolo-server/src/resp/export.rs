@@ -30,7 +30,7 @@ use tombolo_redis::rdb::{self, Dialect, LEFT_OUT, WARNING};
 use super::libraries::{LIBRARIES, LoadedLibrary};
 use super::server::{ServerState, random_id};
 
-/// Number of keys that are written of one table before the next table has its turn.
+/// Number of keys that are exported from one table before the export switches to the next table.
 const KEYS_PER_TURN: usize = 512;
 /// Maximum size of one chunk of the file on its way to the connection, in bytes.
 const MAX_CHUNK_BYTES: usize = 256 << 10;
@@ -41,8 +41,8 @@ pub(crate) type ExportChunks = mpsc::Receiver<io::Result<Vec<u8>>>;
 /// The options that a client has set with `REPLCONF`, and the export that it has requested.
 #[derive(Default)]
 pub(crate) struct ExportRequest {
-    /// True if the client accepts a file that ends with a mark, instead of starting with its
-    /// length.
+    /// True after `REPLCONF capa eof`: the client accepts a file whose end is shown by a random
+    /// marker string. The file's length, which Redis would otherwise send first, is not known here.
     pub(crate) accepts_end_mark: bool,
     /// True if the client expects no commands after the file.
     pub(crate) wants_only_file: bool,
@@ -54,15 +54,18 @@ pub(crate) struct ExportRequest {
 
 /// The snapshots from which an export is written.
 struct Export {
-    /// The databases that have keys left. They take turns, because a snapshot keeps the old value
-    /// of every key that is overwritten before it is exported.
+    /// The databases that still have keys to export. They take turns, instead of being exported one
+    /// after the other. A snapshot keeps the old value of every key that is overwritten before its
+    /// export, so a database that had to wait would use more and more memory.
     databases: VecDeque<(u8, TableExport)>,
     libraries: Option<TableSnapshotReader>,
     left_out: Vec<String>,
 }
 
 impl Export {
-    /// Writes the file between two marks. No value can contain the mark, because it is random.
+    /// Writes the reply to `SYNC`: `$EOF:` with a random marker, the RDB file, and the marker
+    /// again. The client reads until the marker repeats, which no value contains because it is
+    /// random.
     fn write(mut self, dialect: Dialect, sink: &mut ChunkSink<'_>) -> io::Result<()> {
         let mark = random_id();
         sink.write_all(format!("$EOF:{mark}\r\n").as_bytes())?;
@@ -87,7 +90,7 @@ impl Export {
 
     /// Returns the libraries to export, without any that repeats a function name. Two nodes may
     /// have loaded such libraries concurrently, and Redis would refuse the file. As in `FCALL`, the
-    /// library with the last name wins.
+    /// library whose name sorts last wins.
     fn loadable_libraries(&mut self) -> io::Result<Vec<LoadedLibrary>> {
         let mut all = Vec::new();
         if let Some(mut capture) = self.libraries.take() {
@@ -185,8 +188,8 @@ fn choose(server: &ServerState) -> (Vec<(u8, RawTable)>, Vec<String>) {
     (numbered, left_out)
 }
 
-/// Returns true if readers see a record of the table. A table may also store records that have
-/// expired, or whose lease or node is gone.
+/// Returns true if the table has any record that a read would return. The table's size would not
+/// tell, because it may still store records that have expired, or whose owner is gone.
 fn has_visible_records(table: &RawTable) -> bool {
     let mut is_found = false;
     let mut cursor = 0;

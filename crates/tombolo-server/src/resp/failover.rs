@@ -168,12 +168,14 @@ impl MasterChoice {
 /// The state of this node's majority, as [`Candidacy::renew`] has found it.
 pub(super) enum Majority {
     Present,
-    /// The node has just lost its majority, for this reason. It was ready to serve clients before.
+    /// The node has just lost its majority, and was ready to serve clients before. The string
+    /// describes the reason.
     JustLost(String),
     Absent,
 }
 
-/// This node's candidacy. It ends when the value is dropped.
+/// Tells the other nodes that this node can be the master, by a subscription to the node's topic
+/// under [`CANDIDATE_TOPICS`]. Dropping the value ends the candidacy.
 pub(super) struct Candidacy<'c> {
     choice: &'c MasterChoice,
     subscriber: Subscriber,
@@ -237,7 +239,8 @@ pub struct SentinelPort {
     pub data: Address,
     /// The address at which clients reach this Sentinel port.
     pub address: Address,
-    /// Time for which other Sentinels may still name this node after it has lost its majority.
+    /// The time that other nodes may need to notice that this node is cut off. Until then, their
+    /// Sentinels may still report this node as the master.
     pub named_after_loss: Duration,
 }
 
@@ -281,7 +284,8 @@ impl SentinelCandidate {
 #[derive(Default)]
 struct ReportedMasters {
     latest: Option<SentinelCandidate>,
-    /// The previous master, and the time at which the change is to be announced.
+    /// The previous master, and the time at which subscribers are to get `+switch-master` for the
+    /// change. `None` if no such message is pending.
     replaced: Option<(SentinelCandidate, Instant)>,
 }
 
@@ -323,7 +327,7 @@ impl Sentinel {
     }
 
     /// Returns the master, or the reason why there is none. If the master has changed, schedules
-    /// the announcement.
+    /// the message `+switch-master`, which [`Sentinel::announce_change`] publishes.
     pub(crate) fn master(&self) -> Result<SentinelCandidate, String> {
         // Lock before choosing, so that an older choice cannot be recorded after a newer one.
         let mut named = lock(&self.named);
@@ -335,7 +339,8 @@ impl Sentinel {
         Ok(master)
     }
 
-    /// Announces the change of the master, if that is due.
+    /// Publishes `+switch-master` to the clients of the Sentinel port, if the master has changed
+    /// and [`MASTER_ANNOUNCE_DELAY`] has passed since.
     fn announce_change(&self) {
         let mut named = lock(&self.named);
         let due = named.replaced.take_if(|(_, due)| *due <= Instant::now());
@@ -366,13 +371,15 @@ impl Sentinel {
 pub(super) struct Fencing {
     /// True if this node is the last master that its Sentinel has reported.
     was_master: bool,
-    /// The time until which other Sentinels may name this node, although it has no majority.
+    /// Set when this node loses its majority while it is the master. Until this time, other
+    /// Sentinels may still send clients here, so the node rejects new clients.
     named_until: Option<Instant>,
 }
 
 impl Fencing {
-    /// Disconnects the clients if `majority` calls for that, decides whether new ones are rejected,
-    /// and announces a change of the master.
+    /// Reacts to the latest state of the node's majority. Disconnects the clients if the node has
+    /// just lost its majority, and has a Sentinel port or `requires_majority`. Also decides whether
+    /// new clients are rejected, and lets the Sentinel announce a change of the master.
     pub(super) fn follow(
         &mut self,
         majority: &Majority,

@@ -71,7 +71,8 @@ impl From<AdminFailure> for Failure {
     }
 }
 
-/// Returns the reply to a data command on a typed table.
+/// Returns the reply to a data command on a *typed* table, which stores the serialized values of a
+/// Rust application.
 #[cold]
 pub(crate) fn typed() -> Failure {
     Failure::other(

@@ -18,8 +18,9 @@ pub(crate) async fn internal_table(node: &Node, name: &str) -> Result<RawTable, 
     declare(node, name, internal_table_config(), ADMIN_TIMEOUT).await.map_err(failure::of_create)
 }
 
-/// Fails with `LOADING` while this node may lack records of an internal table. Other tables can be
-/// ready earlier.
+/// Fails with `LOADING` while this node is not ready, and may not have received all records of the
+/// internal table `name`. The check is needed because the client's own table may finish its initial
+/// sync earlier than the internal table.
 pub(crate) fn check_synced(node: &Node, name: &str) -> Result<(), Failure> {
     let is_synced = node.raw_table(name).map_or_else(|| node.has_joined(), |it| it.is_writable());
     // An internal table can be created at any time. A node that is ready must not refuse clients

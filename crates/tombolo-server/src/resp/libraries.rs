@@ -2,7 +2,8 @@
 //!
 //! Each library is one record under its name. The record lists the library's functions before its
 //! source, so `FCALL f` can find the library of `f` without running any Lua. [`Libraries`] caches
-//! the parsed records, and reads them again whenever the table's fingerprint has changed.
+//! the parsed records, and reads them again whenever the table's *fingerprint*, a checksum of its
+//! content, has changed.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -32,8 +33,9 @@ pub(crate) struct LoadedLibrary {
     pub(crate) source: Vec<u8>,
     /// The SHA1 of the source, in hexadecimal digits.
     pub(crate) sha1: String,
-    /// The fingerprint of the table when the library was read. A library that is loaded again thus
-    /// has a new version, and starts with fresh Lua variables.
+    /// The checksum of the libraries' table when this library was read. Loading a library again
+    /// changes the checksum, so the library gets a new version, and starts with fresh Lua
+    /// variables.
     pub(crate) version: u64,
 }
 
@@ -133,7 +135,7 @@ impl Libraries {
         cache
     }
 
-    /// Fails while this node may lack libraries of its cluster.
+    /// Fails with `LOADING` while this node may not have received all libraries from its cluster.
     pub(crate) fn check_synced(&self) -> CommandResult {
         check_synced(&self.node, LIBRARIES)
     }
@@ -197,7 +199,7 @@ impl Libraries {
     }
 }
 
-/// The parsed content of the table, as of `fingerprint`.
+/// The parsed content of the libraries' table, from the time when its checksum was `fingerprint`.
 #[derive(Default)]
 struct LibraryCache {
     fingerprint: u64,

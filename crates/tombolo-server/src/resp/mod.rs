@@ -27,10 +27,14 @@
 //!   connections together. If the budget is exceeded, the connection that uses the most is closed.
 //! - A *short run* executes a command on the connection's thread, with a small allowance of work. A
 //!   command that needs more is undone, and restarted as a *long run* on a thread of its own.
-//! - A *receipt* identifies a write, so that a connection can wait for its acknowledgements.
+//! - A *receipt* identifies a write by its dot, so that a connection can wait for its
+//!   acknowledgements.
 //! - A *read barrier* waits until this node has every acknowledged write of a strict table.
-//! - A *placeholder* is a table such as `db4` that clients have selected but never written to, so
-//!   that its database number can still be given to another table.
+//! - The *default table* of a database number, such as `db4`, is the table that `SELECT` creates if
+//!   no other table has that number. It is a *placeholder* until its first write: until then, the
+//!   number can still be given to another table.
+//! - An *internal table* is a replicated table in which the server stores its own state, such as
+//!   users or scripts.
 //! - An *unrestricted* user has all ACL permissions.
 
 pub mod acl;
@@ -134,8 +138,8 @@ pub fn run(
     settings: Settings,
     shutdown: CancellationToken,
 ) -> impl Future<Output = Result<(), CreateError>> {
-    // This happens before the future is first polled, so that no health check finds the node ready
-    // in between.
+    // Make the node's readiness depend on these tables now, and not when the future is first
+    // polled. Otherwise a health check in between could find the node ready without them.
     node.admin().require_table(DEFAULT_TABLE);
     settings.tables.iter().for_each(|spec| node.admin().require_table(spec.name()));
     listen(listener.into(), sentinel, node, settings, shutdown)
@@ -243,8 +247,9 @@ fn end_second(server: &ServerState, totals: &mut [u64; 3]) {
     server.notifier().invalidate_unserved();
 }
 
-/// Spawns a task for each table in the settings, and waits briefly for them. A longer wait would
-/// lock out the operator and the clients of other tables. Dropping the result aborts the tasks.
+/// Spawns a task that creates each table in [`Settings::tables`], and waits briefly until the
+/// tables exist. The server accepts no connections meanwhile, so a longer wait would lock out the
+/// operator and the clients of other tables. Dropping the result aborts the tasks.
 async fn create_declared_tables(
     server: &Arc<ServerState>,
     shutdown: &CancellationToken,
@@ -325,8 +330,9 @@ async fn follow_cluster(server: Arc<ServerState>) {
 
 /// Revokes the leases of deleted users, once a second. Never returns.
 ///
-/// `ACL DELUSER` revokes only the leases that its node knows. Others arrive later, for example from
-/// the other side of a partition. Every node runs this loop, because revoking twice is harmless.
+/// `ACL DELUSER` revokes only the client leases that its node knows. Further leases of the user can
+/// arrive later, for example from the other side of a partition. Every node runs this loop, because
+/// revoking twice is harmless.
 async fn keep_revoking_leases(server: &ServerState) {
     server.joined().await;
     loop {
@@ -335,8 +341,10 @@ async fn keep_revoking_leases(server: &ServerState) {
     }
 }
 
-/// Keeps this node a candidate for the master while it qualifies, and disconnects its clients when
-/// it loses its majority. Never returns; dropping the future ends the candidacy.
+/// Keeps this node's candidacy for the *master* up to date. The master is the node to which
+/// Sentinels and proxies send clients; see `failover`. If the node loses its majority, this task
+/// also disconnects its clients, where the settings require that. Never returns; dropping the
+/// future ends the candidacy.
 async fn watch_master(server: Arc<ServerState>) {
     // A Sentinel pushes changes to its clients, so it should notice them quickly. Proxies poll
     // anyway, so a node without a Sentinel can wake less often.
@@ -402,8 +410,8 @@ async fn open_default(
             tokio::time::sleep(OPEN_RETRY_INTERVAL).await;
         }
         loop {
-            // The node may report ready as soon as the table exists, so refuse no client after
-            // that.
+            // Stop accepting here as soon as the table exists. The node may report ready from then
+            // on, and must not refuse a client after that. New connections wait for the main loop.
             let mut accept = pin!(listeners.accept());
             let unless_opened = poll_fn(|cx| match node.raw_table(DEFAULT_TABLE) {
                 Some(_) => Poll::Pending,
@@ -428,8 +436,9 @@ async fn open_default(
     }
 }
 
-/// Registers a new connection and spawns its task, or refuses it. `seen_at` is the monotonic time
-/// since which the connection may have waited in the port's backlog.
+/// Registers a new connection and spawns its task, or refuses the connection. `seen_at` is the
+/// monotonic time since which the connection may have waited in the port's backlog. The connection
+/// uses that time to detect input from before a suspension of this process.
 fn admit(
     AcceptedConnection { stream, is_sentinel }: AcceptedConnection,
     seen_at: Duration,
@@ -438,7 +447,8 @@ fn admit(
     connections: &mut TaskSet<()>,
 ) {
     server.counters().connections.fetch_add(1, Ordering::Relaxed);
-    // Close without a reply, because only that makes every client library look up the master again.
+    // This node has lost its majority. Close without a reply, because only that makes every client
+    // library look up the master again.
     if !is_sentinel && server.failover().rejects_clients() {
         server.counters().rejected_connections.fetch_add(1, Ordering::Relaxed);
         return;
@@ -477,7 +487,8 @@ fn admit(
         // Using `entry` here moves it into the task, so it is also dropped if the task is aborted.
         drop(entry);
     }));
-    // A `kill` before this line has no effect, as if the client had connected just after it.
+    // `ClientInfo::kill` needs this handle. A `CLIENT KILL` before this line has no effect, as if
+    // the client had connected just after that command.
     known.task.set(task);
 }
 

@@ -31,7 +31,8 @@ pub(super) fn publish(node: &Node, event: &NodeEvent) {
     }
 }
 
-/// Returns false for a message that names a key which the user may not read.
+/// Returns false if the user must not get this pub/sub message. That applies only to the
+/// [`CONFLICTS`] channels, whose messages are keys: the user must be allowed to read the key.
 pub(super) fn may_receive(
     permissions: RecordPermissions<'_>,
     channel: &[u8],

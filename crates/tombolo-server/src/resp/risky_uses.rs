@@ -1,4 +1,4 @@
-//! Detects clients that keep locks or job queues in a table that is not strict.
+//! Detects *risky uses*: clients that keep locks or job queues in a table that is not strict.
 //!
 //! Such a table works until a partition, when two clients can get the same lock. So the server
 //! looks for typical commands, such as `SET lock:report TOKEN NX PX 30000` or `BRPOP jobs 0`, and
@@ -24,14 +24,14 @@ use crate::lock::lock;
 /// The prefix of the topics. The name of the use, a space and the name of the table follow.
 const USE_TOPICS: &str = "\0tombolo:uses ";
 
-/// Seconds for which a use is listed after it was last seen.
+/// Seconds for which `tombolo check` lists a [`RiskyUse`] after it was last seen.
 const USE_RETENTION_SECONDS: u64 = 3_600;
 
-/// Maximum number of pairs of use and table that a node keeps.
+/// Maximum number of risky uses that a node remembers. Each kind of use counts once per table.
 const MAX_USES: usize = 64;
 
-/// Number of leading bytes of a key that are searched for a lock's name. Also the longest lock
-/// token.
+/// Number of leading bytes of a key that are searched for a word such as `lock`. Also the maximum
+/// length of a `SET` value that is taken for a lock's token.
 const MAX_INSPECTED_BYTES: usize = 128;
 
 /// A use of a table that is safe only if the table is strict.
@@ -124,12 +124,14 @@ fn sets_lock(args: Args<'_>) -> bool {
 
 /// The risky uses that this node has seen from its clients.
 pub(crate) struct UsageDetector {
-    /// For each command number, the kind of risky use that the command can indicate.
+    /// For each command, indexed by `Spec::number`: the kind of risky use that the command can
+    /// indicate, if any.
     signals: Vec<Option<UseSignal>>,
     /// Seconds since the start, counted from 1. A connection reports each use at most once a
     /// second.
     second: AtomicU64,
-    /// For each topic: the second in which its use was last seen, and the subscription.
+    /// The uses, each under the topic that describes it (see [`USE_TOPICS`]). The value has the
+    /// second in which the use was last seen, and the subscription that makes it visible to peers.
     seen: Mutex<BTreeMap<String, (u64, Subscriber)>>,
 }
 
@@ -139,8 +141,8 @@ impl UsageDetector {
         UsageDetector { signals, second: AtomicU64::new(1), seen: Mutex::default() }
     }
 
-    /// Returns the use that a client's command indicates. The command's arity must have been
-    /// checked.
+    /// Returns the risky use that a client's command suggests, such as `Queues` for `BRPOP`. The
+    /// command's arity must have been checked.
     #[inline]
     pub(crate) fn detect(&self, spec: &Spec, args: Args<'_>) -> Option<RiskyUse> {
         let is_lock = match self.signals[usize::from(spec.number)]? {
@@ -152,7 +154,8 @@ impl UsageDetector {
         is_lock.then_some(RiskyUse::Locks)
     }
 
-    /// Returns the use that a script indicates by calling a command, whose arguments are not known.
+    /// Does the same as [`UsageDetector::detect`] for a command that a script has called. Its
+    /// arguments are not known here, so only the pops of job queues can be recognised.
     pub(crate) fn detect_in_script(&self, spec: &Spec) -> Option<RiskyUse> {
         matches!(self.signals[usize::from(spec.number)], Some(UseSignal::Pop))
             .then_some(RiskyUse::Queues)
@@ -162,7 +165,8 @@ impl UsageDetector {
         self.second.load(Relaxed)
     }
 
-    /// Makes a use known to all linked nodes.
+    /// Records a risky use of `table`, and makes it known to all linked nodes by subscribing to a
+    /// topic that describes the use.
     #[cold]
     pub(crate) fn report(&self, node: &Node, table: &str, risky_use: RiskyUse) {
         let topic = format!("{USE_TOPICS}{} {table}", risky_use.name());
@@ -187,7 +191,8 @@ impl UsageDetector {
     }
 }
 
-/// Returns the risks of the uses that this node and the linked ones have seen.
+/// Returns a warning for `tombolo check` for each risky use that this node or a linked one has seen
+/// within the last hour.
 pub(crate) fn risks(node: &Node) -> Vec<Risk> {
     let risk = |topic: &[u8]| {
         let (name, table) =

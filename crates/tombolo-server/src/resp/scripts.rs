@@ -5,9 +5,10 @@
 //! Those of `SCRIPT LOAD` stay until `SCRIPT FLUSH`. Those of `EVAL` form a cache with a TTL and a
 //! size limit of its own.
 //!
-//! A forwarded command should not carry its script each time. So the call for a short run has only
-//! a *reference*: the SHA1, and for a library also its name and version ([`StoredScript`]). If the
-//! leader lacks the text, the command is restarted as a long run, whose call carries the text
+//! A command is forwarded to the leader in a *call*, which should not carry the script each time.
+//! So the first attempt, the *short run*, sends only a *reference*: the SHA1, and for a library
+//! also its name and version ([`StoredScript`]). If the leader lacks the text, the command is
+//! restarted as a *long run*, which has a thread of its own, and whose call carries the text
 //! itself.
 
 use std::cell::{Cell, RefCell};
@@ -40,7 +41,7 @@ const SCRIPT_OVERHEAD: usize = 128;
 /// pile up while a node is down.
 const MAX_TOMBSTONES: usize = 4 * MAX_CACHED;
 
-/// Number of SHA1s that a thread remembers.
+/// Number of entries in [`RECENT_NAMES`], each thread's cache of the SHA1s of `EVAL` scripts.
 const RECENT_SLOTS: usize = 127;
 
 const KILL_TOPIC: &[u8] = b"\0tombolo:kill";
@@ -55,7 +56,9 @@ const SHA1_DIGITS: usize = 40;
 pub(crate) struct StoredScript {
     name: Vec<u8>,
     text: Text,
-    /// [`ScriptSource::REFERENCE`], the SHA1 of the text, and for a library its version and name.
+    /// A short identifier that is sent to the leader instead of the text. It consists of the marker
+    /// byte [`ScriptSource::REFERENCE`], the SHA1 of the text, and for a library its version and
+    /// name.
     reference: Vec<u8>,
     only_reads: bool,
 }
@@ -92,12 +95,14 @@ impl StoredScript {
         Some(StoredScript { name: args.at(1).to_vec(), text, reference, only_reads })
     }
 
-    /// Returns the source for the call of a short run, with a reference instead of the text.
+    /// Returns the script as it is sent to the leader in the first attempt (a short run): with only
+    /// its reference, by which the leader looks up its own copy of the text.
     pub(crate) fn reference(&self) -> ScriptSource<'_> {
         ScriptSource { text: &self.reference, ..self.source() }
     }
 
-    /// Returns the source for the call of a long run, with the entire text.
+    /// Returns the script with its entire text, as it is sent for a long run. That works even if
+    /// the leader has not received the script yet.
     pub(crate) fn source(&self) -> ScriptSource<'_> {
         let text: &[u8] = match &self.text {
             Text::Script(text) => text,
@@ -128,7 +133,8 @@ pub(crate) fn check_function_synced(
     synced.or_else(|loading| server.libraries().with_function(args.at(1)).map(drop).ok_or(loading))
 }
 
-/// Returns the text that a reference names, if `node` has it. Takes no lock.
+/// Returns the text of the script or library that a `StoredScript::reference` identifies, if `node`
+/// has that text. Takes no lock.
 pub(crate) fn text_of(node: &Node, reference: &[u8]) -> Option<Vec<u8>> {
     match reference.get(1..)?.split_at_checked(SHA1_DIGITS)? {
         (sha1, []) => ScriptStore(node).find(sha1).map(|text| text.to_vec()),
@@ -144,8 +150,9 @@ pub(crate) fn writes(spec: &Spec, args: Args<'_>, stored: Option<&StoredScript>)
     !matches!(spec.route(args), Route::Read) && !stored.is_some_and(|stored| stored.only_reads)
 }
 
-/// Returns true for a script that must start as a long run: if its text has to be stored first, or
-/// if its client has a cache, so that its keys have to be watched.
+/// Returns true for a script that skips the fast first attempt, and starts as a long run. Only that
+/// path stores the text of a new `EVAL` script, and watches a script's keys for a client with
+/// `CLIENT TRACKING`.
 #[inline]
 pub(crate) fn is_long_script(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let spec::Run::Script(kind) = spec.run else { return false };
@@ -185,8 +192,9 @@ impl ScriptStore<'_> {
         self.0.raw_table(SCRIPTS)?.get(&sha1)
     }
 
-    /// Returns true if a script is stored, and is not close to expiring. Renewing the TTL on every
-    /// call would cost more than most scripts.
+    /// Returns true if a script is stored, and has no TTL or more than half of its TTL left. `EVAL`
+    /// then need not store it again. Renewing the TTL on every call would cost more than most
+    /// scripts.
     fn is_fresh(&self, text: &[u8]) -> bool {
         let is_far_from_expiry = |expires| expires > cluster_time() + EVAL_CACHE_TTL / 2;
         self.find_text(text).is_some_and(|it| it.expires().is_none_or(is_far_from_expiry))

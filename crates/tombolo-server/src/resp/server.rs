@@ -10,10 +10,11 @@
 //! that node B has just restarted. If B created the default table `db4` before it has learned of
 //! `rooms`, the clients of A and B would write to different tables.
 //!
-//! So [`ServerState::select_number`] hands out a default table only once the node can rule out
-//! another owner: it has received the numbers, no table of its configuration is waiting for the
-//! number, and the Raft log cannot have given the number to a strict table. Until then the client
-//! waits, and then gets an error that invites a retry.
+//! So [`ServerState::select_number`] hands out a default table only once the node is sure that no
+//! other table has the number. That takes three conditions: the node has received the assigned
+//! numbers from its cluster, no table in its setting `tables` is still waiting to get the number,
+//! and the Raft log cannot have given the number to a strict table. Until then the client waits,
+//! and then gets an error that invites a retry.
 //!
 //! A number can still change its table later, for example when a partition heals.
 //! [`ServerState::close_renumbered`] then disconnects the clients of the old table.
@@ -270,8 +271,9 @@ impl ServerState {
         self.settings.ack_timeout * 4 / 5
     }
 
-    /// Returns the maximum size of the reply to a server command, in bytes. Such a reply is not
-    /// charged while it grows, so it must fit into the memory that is reserved for clients.
+    /// Returns the maximum size of the reply to a server command, such as `CLIENT LIST`, in bytes.
+    /// The memory budget for clients does not count such a reply while it grows. So the reply must
+    /// fit into the memory that is reserved for clients.
     pub(crate) fn max_server_reply(&self) -> usize {
         let reserved = self.node.memory().reserved_for_clients;
         self.settings.max_reply.min(reserved.map_or(usize::MAX, |bytes| bytes as usize / 2))
@@ -377,9 +379,12 @@ impl ServerState {
         Ok(table)
     }
 
-    /// Fails while the database `number`, whose default table is missing or has never been written,
-    /// may belong to another table. `backend` is the back end that the default table has, or would
-    /// have.
+    /// Fails while this node cannot rule out that another table has the database `number`, or is
+    /// about to get it. The number's default table, such as `db4`, must not be created or used
+    /// then.
+    ///
+    /// Call this only if the default table is missing or has never been written. `backend` says
+    /// whether that table is strict, or would be.
     fn check_unclaimed(&self, number: u8, backend: TableBackend) -> Result<(), Failure> {
         if !knows_numbers(&self.node) {
             return Err(Failure::Loading);
@@ -395,8 +400,8 @@ impl ServerState {
         }
     }
 
-    /// Returns true if `table` is the placeholder of `number`, and another table may own that
-    /// number.
+    /// Returns true if `table` is the still unwritten default table of `number`, such as `db4`, and
+    /// this node cannot rule out that the number belongs to another table.
     pub(crate) fn is_number_uncertain(&self, table: &RawTable, number: u8) -> bool {
         // A table in its initial sync refuses all data commands anyway. Each command repeats this
         // check once the sync has finished.
@@ -405,8 +410,8 @@ impl ServerState {
             && self.check_unclaimed(number, table.backend()).is_err()
     }
 
-    /// Returns true if `table` certainly owns `number`, so that [`ServerState::open_database`] can
-    /// be skipped.
+    /// Returns true if `table` certainly is the database `number`, so that `SELECT` can skip the
+    /// slower [`ServerState::open_database`].
     fn is_settled(&self, table: &RawTable, number: u8) -> bool {
         if self.is_number_uncertain(table, number) {
             return false;
@@ -431,9 +436,9 @@ impl ServerState {
     /// example after a restore or a healed partition. Otherwise the clients of one database would
     /// use two tables.
     ///
-    /// A connection on a placeholder stays open, because it moves to the new table at its next
-    /// command. It is closed only if it is blocked or has a client-side cache, and so depends on
-    /// the old table.
+    /// A connection on a placeholder, a default table such as `db4` that was never written, stays
+    /// open, because it moves to the new table at its next command. It is closed only if it is
+    /// blocked or has a client-side cache, and so depends on the old table.
     pub(super) fn close_renumbered(&self) {
         let names = self.databases();
         let is_logged = |name: &str| {
@@ -451,8 +456,8 @@ impl ServerState {
             };
             let is = now.filter(|(number, is)| *is != was && is_given(*number, is));
             if let Some((number, is)) = is {
-                // A strict placeholder is dropped before its number is reassigned, so it may be
-                // missing here.
+                // The old table may be missing here, and still count as unwritten: if a default
+                // table such as `db4` is strict, it is dropped before its number is reassigned.
                 let is_unwritten = self.node.raw_table(was).map_or_else(
                     || details.backend.has_logged_catalog() && *was == default_name(number),
                     |table| is_placeholder(&table, number),
@@ -513,8 +518,9 @@ impl ServerState {
         })
     }
 
-    /// Waits until this node knows the table of every database number. If any database is strict,
-    /// this takes a read barrier, because the Raft log may contain further numbers.
+    /// Waits until this node knows the table of every database number. The Raft log assigns the
+    /// numbers of strict tables. So if any database is strict, this also waits until this node has
+    /// applied all committed entries (a read barrier).
     pub(crate) async fn databases_known(&self) -> Result<(), Failure> {
         self.look_up(None).await?;
         self.numbers_known().await?;
@@ -548,8 +554,8 @@ pub(crate) struct RunInfo {
     start_time: u64,
     /// The `run_id` of `INFO`: 40 random hexadecimal digits, as in Redis.
     run_id: String,
-    /// A random number that identifies this node in the tickets of its blocked clients. The leader
-    /// uses it to remove all tickets of a node that seems to be down.
+    /// A random number that identifies this node in the leader's queues of blocked clients, such as
+    /// those in `BLPOP`. The leader uses it to remove all clients of a node that seems to be down.
     node_number: u64,
 }
 

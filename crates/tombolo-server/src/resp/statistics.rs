@@ -20,7 +20,8 @@ use crate::time::unix_millis;
 /// Maximum number of distinct error codes that are counted, as in Redis.
 const ERROR_CODES: usize = 128;
 
-/// Power of two of the first bucket, in nanoseconds: about a microsecond.
+/// The first bucket of a [`Histogram`] begins at 2 to this power, in nanoseconds: about a
+/// microsecond.
 const FIRST_POWER: u32 = 10;
 /// Number of buckets per power of two, so that a bucket's limit overstates a duration by at most
 /// 25%.
@@ -28,7 +29,8 @@ const BUCKETS_PER_POWER: u32 = 4;
 /// Number of powers of two that have buckets. The last bucket also counts all longer durations.
 const POWERS: u32 = 34;
 
-/// Maximum number of arguments that are kept of a command. [`MAX_LOGGED_ARG_BYTES`] limits each.
+/// Maximum number of a command's arguments that the slow log and `MONITOR` show.
+/// [`MAX_LOGGED_ARG_BYTES`] limits the length of each.
 const MAX_LOGGED_ARGS: usize = 32;
 const MAX_LOGGED_ARG_BYTES: usize = 128;
 /// If the slow log's threshold is below this many microseconds, every command is timed

@@ -11,11 +11,12 @@
 //! `TOMBOLO CREATE rooms INDEX 4`:
 //! 1. A checks that `db4` is unwritten, and creates `rooms`.
 //! 2. A records the number, and waits until all linked nodes have that record. From then on, each
-//!    connection moves to `rooms` before its next command (see `session`).
+//!    connection to database 4 switches to `rooms` before its next command (see `session`).
 //! 3. A checks `db4` again, because a write on B may have raced with step 2. B makes the same check
 //!    before it replies to that write.
 //!
-//! Invariant: if writes wait for all nodes, then either the create or the racing write fails.
+//! Invariant: if writes wait for all nodes, then either the create or such a concurrent write to
+//! `db4` fails, so one of the two clients is told.
 //!
 //! `db4` is not dropped, because a node that is cut off may have written to it. A strict `db4` is
 //! dropped, because the Raft log orders the drop with all writes.
@@ -58,12 +59,12 @@ use crate::timeouts::{
     ADMIN_TIMEOUT, CREATE_RETRY_INTERVAL, FUNCTION_POLL_INTERVAL, TABLE_POLL_INTERVAL,
 };
 
-/// Maximum number of times that one create drops a strict placeholder, which each `SELECT` may
-/// recreate.
+/// Maximum number of attempts to take a database number from its unwritten default table, such as
+/// `db4`, if that table is strict. Each attempt drops the table, but any `SELECT` may recreate it.
 const MAX_DROPS: usize = 3;
 
-/// The reason why a table is pending before the first attempt, and while the node joins its
-/// cluster.
+/// The reason that clients are given while a table from the setting `tables` is not created yet:
+/// before the first attempt, and while the node joins its cluster.
 const JOINING: &str = "this node is joining its cluster";
 
 /// Creates a table unless it exists, and gives it its number. The caller must have checked the
@@ -115,8 +116,9 @@ pub(crate) async fn create_exactly(
     }
     settings.check_fixed(number, TableBackend::of(config))?;
     if let Some(table) = request.placeholder(number) {
-        // Wait for the placeholder's initial sync, because only then is it known to be unwritten.
-        // After a timeout, `check_free` reports the error.
+        // The number belongs to a default table such as `db4`, which seems to be unwritten. That is
+        // certain only after the table's initial sync, so wait for it. After a timeout,
+        // `check_free` reports the error.
         let _ = tokio::time::timeout(ADMIN_TIMEOUT, table.writable()).await;
     }
     for _ in 0..MAX_DROPS {
@@ -140,7 +142,7 @@ pub(crate) async fn create_exactly(
 #[derive(Clone, Copy)]
 enum WantedNumber {
     None,
-    /// The number already selects the table's name.
+    /// The number already maps to the table's name, so it need not be assigned.
     Current(u8),
     /// The number still has to be assigned to the table.
     New(u8),
@@ -156,19 +158,22 @@ struct CreateRequest<'a> {
 
 impl CreateRequest<'_> {
     /// Returns true if `number` is set aside for a strict table, for example by the setting
-    /// `strict_databases`. Any node may then create that table without first reserving the number.
+    /// `strict_databases`. Any node may then create a strict table under that number at any time.
+    /// So a table that is not strict must first reserve the number in the Raft log.
     fn is_fixed(&self, number: u8) -> bool {
         self.settings.consistency_of(number) == Consistency::Strict
             || self.node.admin().is_promised_strict(number)
     }
 
-    /// Returns the placeholder that has `number` now, if there is one.
+    /// Returns the default table of `number`, such as `db4`, if that table has the number now, has
+    /// never been written, and is not the requested table. The request may take its number.
     fn placeholder(&self, number: u8) -> Option<RawTable> {
         let owner = self.node.raw_table(&table_name(self.node, number))?;
         (owner.name() != self.name && is_placeholder(&owner, number)).then_some(owner)
     }
 
-    /// Has the back end of the new table create it.
+    /// Creates the table: through the Raft log if it is strict, and otherwise by declaring it to
+    /// the other nodes.
     async fn dispatch(&self, wanted: WantedNumber) -> Result<(), AdminFailure> {
         let CreateRequest { node, name, config, .. } = *self;
         match (TableBackend::of(config), wanted) {
@@ -203,8 +208,8 @@ impl CreateRequest<'_> {
         record_number(node, number, name, self.settings.ack_timeout).await
     }
 
-    /// Checks that the table has got the number, and that no write to the placeholder has raced
-    /// with that.
+    /// Checks that the new table has got `number`, and that no client has meanwhile written to the
+    /// number's previous table, such as `db4`.
     fn confirm(&self, number: u8) -> Result<(), AdminFailure> {
         let CreateRequest { node, name, .. } = *self;
         let owner = table_name(node, number);

@@ -57,7 +57,8 @@ const IN_USE: &str = "in use";
 /// The suffix of the record of a deleted user. That record keeps the user's id.
 const DELETED: &str = " deleted";
 
-/// The bits of a [user number](user_number) that contain the user's id.
+/// The bits of a [user number](user_number) that contain the user's id, which counts how often a
+/// user of that name was created.
 const ID_BITS: u64 = 0xffff;
 
 /// A write to the users' table.
@@ -72,8 +73,8 @@ impl UserWrite {
     }
 }
 
-/// This node's cached view of the users. [`Users::refresh`] reads the table again when its
-/// fingerprint has changed.
+/// This node's cached view of the users. [`Users::refresh`] reads their table again when its
+/// fingerprint, a checksum of its content, has changed.
 pub(crate) struct Users {
     node: Node,
     commands: &'static CommandTable,
@@ -213,7 +214,8 @@ impl Users {
         Arc::clone(&lock(&self.cache).users)
     }
 
-    /// Returns the names of all users, by the numbers that their leases store.
+    /// Returns the names of all users, by their [`user_number`]. A client lease records its user
+    /// only by that number.
     pub(crate) fn names_by_number(&self) -> BTreeMap<u64, String> {
         self.all().iter().map(|(name, user)| (user_number(name, user.id), name.clone())).collect()
     }
@@ -326,8 +328,8 @@ impl Users {
         for (name, new) in after {
             let old = before.get(name);
             let last_id = cache.records.get(name).map_or(0, |(_, user)| user.id);
-            // If both sides of a partition create the user, they choose the same id. So their later
-            // changes merge.
+            // The id counts the creations of this name. So if both sides of a partition create the
+            // user, they choose the same id, and their later changes go to the same records.
             let id = old.map_or(last_id.saturating_add(1), |old| old.id);
             if old.is_none() {
                 writes.push(UserWrite::put(name.clone(), format!("{ID}{id}").into()));
@@ -352,8 +354,9 @@ impl Users {
         writes
     }
 
-    /// Returns the users of the ACL file that a change must copy to the table: all of them with the
-    /// first change, and the default user with the first change of that user.
+    /// Returns the users of the ACL file that a change must copy to the table of users. The first
+    /// change of any user copies all of them. The user `default` is also copied when it is changed
+    /// for the first time, even if the file does not list it.
     fn users_to_copy(&self, cache: &UserCache, before: &UserMap, after: &UserMap) -> UserMap {
         let mut copies = if cache.records.is_empty() { self.initial() } else { UserMap::new() };
         let is_default_stored = cache.records.contains_key(DEFAULT_USER)
@@ -430,7 +433,7 @@ impl Users {
     }
 }
 
-/// The parsed content of the table, as of `fingerprint`.
+/// The parsed content of the users' table, from the time when its checksum was `fingerprint`.
 #[derive(Default)]
 struct UserCache {
     table: Option<RawTable>,
@@ -443,7 +446,7 @@ struct UserCache {
 }
 
 impl UserCache {
-    /// Returns the users whose deletion the records prove.
+    /// Returns the users that the records prove to be deleted; see [`DeletedUsers`].
     fn deleted_users(&self) -> DeletedUsers {
         let mut deleted = DeletedUsers::default();
         for (name, (text, user)) in self.records.iter().filter(|(key, _)| !key.contains(' ')) {
@@ -487,8 +490,8 @@ pub(crate) fn user_number(name: &str, id: u64) -> u64 {
 /// either it says `deleted`, or it has a later id than the lease.
 #[derive(Default)]
 pub(crate) struct DeletedUsers {
-    /// For each name, the id of the latest deleted user. The key is the hash part of the user's
-    /// number.
+    /// For each user name, the id of the latest deleted user of that name. The map's key is the
+    /// hash of the name, as it appears in a [`user_number`].
     latest_ids: BTreeMap<u64, u16>,
 }
 

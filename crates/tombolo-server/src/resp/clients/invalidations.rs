@@ -109,8 +109,9 @@ impl InvalidationQueue {
         Poll::Pending
     }
 
-    /// Writes the queued messages. A RESP2 client gets them only while it `listens` to channels,
-    /// because it would mistake them for replies.
+    /// Writes the queued messages to `reply`. `listens` says whether the client has pub/sub
+    /// subscriptions. A RESP2 client without any would mistake the messages for replies, so they
+    /// are dropped then.
     pub(crate) fn write(&self, listens: bool, reply: &mut ReplyBuffer) {
         if let Some(waiting) = self.take_waiting() {
             waiting.render(listens, reply);

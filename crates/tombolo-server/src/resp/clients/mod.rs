@@ -40,8 +40,8 @@ use scheduling::Scheduler;
 /// Maximum number of lines queued for one monitor. A client that falls further behind is
 /// disconnected.
 const MAX_QUEUED_LINES: usize = 1024;
-/// Maximum number of commands shown per script. They arrive all at once, and must not fill a
-/// monitor's queue.
+/// Maximum number of commands that `MONITOR` shows of one script. They arrive all at once, and must
+/// not fill the queue of the `MONITOR` client.
 const MAX_LINES_PER_SCRIPT: usize = MAX_QUEUED_LINES / 4;
 
 /// The state through which the connections of a server see and affect each other.
@@ -210,8 +210,8 @@ pub(crate) struct ClientInfo {
     pub(crate) is_sentinel: bool,
     descriptor: i32,
     created: u64,
-    /// The time of the latest batch, in milliseconds since the Unix epoch. `command` is the number
-    /// of that batch's last command.
+    /// The time at which the client's latest batch of commands ran, in milliseconds since the Unix
+    /// epoch. `command` is the `Spec::number` of that batch's last command.
     last_active: AtomicU64,
     command: AtomicU16,
     /// `queued`, `watched` and `memory_bytes` are copied from the latest [`ClientActivity`].
@@ -272,8 +272,9 @@ impl ClientInfo {
         self.task.abort();
     }
 
-    /// Opens an account in the memory budget for clients. If the budget closes the account, it
-    /// closes this connection.
+    /// Opens an account, which counts memory of this connection against the node's budget for
+    /// clients. If the clients exceed the budget and this account is the largest, the connection is
+    /// closed.
     pub(crate) fn open_account(&self, node: &Node) -> Account {
         self.task.open_account(node, self.address)
     }
@@ -302,7 +303,7 @@ impl ClientInfo {
         waiting.is_some_and(|waiting| waiting.send(unblock).is_ok())
     }
 
-    /// Records the time of a batch, and the state after it.
+    /// Records that the client has just run commands, and its state after them, for `CLIENT LIST`.
     pub(crate) fn touch(
         &self,
         ClientActivity { command, queued, watched, memory_bytes }: ClientActivity,
@@ -380,8 +381,8 @@ impl ConnectionTask {
         self.0.get().inspect(|task| task.abort());
     }
 
-    /// Opens an account in the memory budget for clients. If the budget closes the account, the
-    /// task is aborted.
+    /// Opens an account, which counts memory against the node's budget for clients. If the clients
+    /// exceed the budget and this account is the largest, the task is aborted.
     fn open_account(&self, node: &Node, address: SocketAddr) -> Account {
         let task = self.clone();
         node.account(move || {
@@ -408,14 +409,14 @@ pub(crate) struct ClientDetails {
     pub(crate) name: String,
     /// Name of the user that the client has authenticated as.
     pub(crate) user: String,
-    /// The id of that user. `None` unless the client has a login that was checked against the
-    /// cluster's users.
+    /// The id of that user, which distinguishes it from deleted users of the same name. `None`
+    /// unless the client has a login that was checked against the cluster's users.
     pub(crate) user_id: Option<u64>,
     pub(crate) library_name: String,
     pub(crate) library_version: String,
     pub(crate) protocol: Protocol,
     pub(crate) table: String,
-    /// The back end of `table` when it was selected.
+    /// Whether `table` was a strict table or a merging one when the client selected it.
     pub(crate) backend: TableBackend,
     /// The database number by which the table was selected, unless that was by its name.
     pub(crate) number: Option<u8>,

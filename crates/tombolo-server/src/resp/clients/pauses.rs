@@ -22,7 +22,8 @@ use crate::lock::lock;
 /// The longest pause, in milliseconds. A client that hangs must not block writers for ever.
 pub(crate) const MAX_PAUSE_MILLIS: i64 = 600_000;
 
-/// The size of the budget: two pauses of the maximum length.
+/// The total time for which `TOMBOLO PAUSE` may pause this node's tables, before the
+/// [`PauseBudget`] has to refill: two pauses of the maximum length.
 const PAUSE_BUDGET: Duration = Duration::from_millis(2 * MAX_PAUSE_MILLIS as u64);
 
 /// The budget refills this many times more slowly than a pause spends it. A pause on any node
@@ -101,8 +102,8 @@ struct PauseDeadlines {
 pub(crate) struct PauseBudget(Arc<Mutex<Bucket>>);
 
 impl PauseBudget {
-    /// Starts to charge a pause that lasts at most `time`. If the budget is too small, returns the
-    /// time that is left in it.
+    /// Starts to count a pause, which lasts at most `time`, against the budget. If less than `time`
+    /// is left in the budget, fails with the time that is left.
     pub(crate) fn charge(&self, time: Duration) -> Result<PauseCharge, Duration> {
         lock(&self.0).begin(Instant::now(), time).map(|()| PauseCharge(self.clone()))
     }

@@ -6,7 +6,7 @@
 //!   100.
 //! - A slow command. It first gets a *short run*, with a limited allowance of work. If that is not
 //!   enough, it is restarted as a *long run* on a thread of its own. [`Scheduler::reserve_thread`]
-//!   limits those threads for each user.
+//!   limits those threads for each user. A *long read* is a long run that only reads.
 //! - The order in which tokio runs woken tasks. [`in_order`] restores the order of arrival.
 
 use std::cell::Cell;
@@ -23,21 +23,24 @@ use tombolo_data::Allowance;
 
 use crate::lock::lock;
 
-/// Lower bound for the number of threads that one user's long reads may occupy at the same time.
+/// One user's long reads may occupy half as many threads as there are processors, but at least this
+/// many. A long read is a slow read-only command that runs on a thread of its own.
 const MIN_THREADS_PER_USER: usize = 2;
 
-/// The allowance of a short run while long reads are running: 1/32 of [`Allowance::SHORT`].
+/// The work that a command may do on its connection's thread while slow reads are running on
+/// threads of their own: 1/32 of the usual [`Allowance::SHORT`]. See [`Scheduler::allowance`].
 const REDUCED_ALLOWANCE: Allowance = Allowance::Fixed(1 << 12);
 
 pub(crate) struct Scheduler {
-    /// Admits one yielding connection for each worker thread to the runtime's run queue. The other
-    /// busy connections wait here, where they cannot delay a quiet one.
+    /// A permit for each worker thread, which a busy connection needs to resume after it has
+    /// yielded. So the runtime's run queue has at most one busy connection for each thread. The
+    /// other busy connections wait here, where they cannot delay a quiet one.
     yield_queue: Semaphore,
-    /// For each user with long work, the permits for its threads.
+    /// For each user that has slow commands running, the semaphore that limits their threads.
     threads_by_user: Mutex<HashMap<String, Weak<Semaphore>>>,
     threads: usize,
-    /// A counter of the long reads that are running or waiting. Each keeps a clone, so the
-    /// reference count gives their number.
+    /// A counter of the slow reads that run on a thread of their own, or wait for one. Each keeps a
+    /// clone, so the reference count gives their number.
     long_reads: Arc<()>,
 }
 
@@ -63,9 +66,11 @@ impl Scheduler {
         tokio::task::yield_now().await;
     }
 
-    /// Returns the work that a command may do on the thread of its connection. The allowance is
-    /// smaller while long reads are running: many connections are then probably sending the same
-    /// slow command, and each would waste a full short run before it is restarted.
+    /// Returns the work that a command may do on the thread of its connection. A command that needs
+    /// more is undone, and restarted on a thread of its own.
+    ///
+    /// The allowance is smaller while such restarted reads are running. Many connections are then
+    /// probably sending the same slow command, and each would waste the full allowance first.
     #[inline]
     pub(crate) fn allowance(&self) -> Allowance {
         if Arc::strong_count(&self.long_reads) > 1 { REDUCED_ALLOWANCE } else { Allowance::SHORT }

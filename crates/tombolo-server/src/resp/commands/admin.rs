@@ -443,9 +443,9 @@ fn unpause(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> Co
     Ok(())
 }
 
-// `TOMBOLO LEASES` and `REVOKE`, with which an operator lists and ends the leases of all users.
-// They name their table, so they also reach typed tables, in which Redis clients cannot run data
-// commands.
+// `TOMBOLO LEASES` and `REVOKE`, with which an operator lists and ends the client leases of all
+// users. They take the table as an argument, so they also work on the typed tables of Rust
+// applications, in which Redis clients cannot run data commands.
 
 #[rustfmt::skip]
 pub(super) const LEASE_ADMIN_COMMANDS: &[CommandEntry] = &[

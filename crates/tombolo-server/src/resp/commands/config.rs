@@ -184,7 +184,8 @@ fn local_change(change: impl FnOnce(&Session) + Send + 'static) -> Result<Settin
     Ok(SettingChange::Local(Box::new(change)))
 }
 
-/// Maximum number of bytes that are kept of the value of an ignored setting.
+/// Maximum number of bytes that are kept of the value of a Redis setting which has no effect here,
+/// such as `hz`.
 const MAX_IGNORED_VALUE_BYTES: usize = 64;
 
 /// Maximum number of slow log entries, each of which may take several kilobytes.

@@ -56,8 +56,8 @@ pub(crate) struct CommandEntry {
     /// The position of an argument that is a script's text, as in `SCRIPT LOAD`. Inside `MULTI`,
     /// that script is stored before `EXEC` runs, because a queued `EVALSHA` may name it.
     pub(crate) script_at: Option<usize>,
-    /// Maximum size of the command in bytes, 16 KiB by default. The work of a server command is not
-    /// counted, so only its size limits that work.
+    /// Maximum size of the command in bytes, 16 KiB by default. A data command is stopped if it
+    /// does too much work, but a server command is not. So only this size limits its work.
     pub(crate) max_bytes: usize,
     /// True if a preceding `CLIENT CACHING` skips this command, and applies to the next command
     /// instead.

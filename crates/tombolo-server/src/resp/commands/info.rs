@@ -373,9 +373,9 @@ fn keyspace(session: &Session, text: &mut String) -> fmt::Result {
     Ok(())
 }
 
-/// Number of keys in one step of the sample.
+/// Number of keys in one step of the scan from which [`KeyspaceStats`] takes its sample.
 const KEYS_PER_SAMPLE_STEP: usize = 1024;
-/// Maximum number of steps of the sample. The figures for a smaller table are exact.
+/// Maximum number of steps of that scan. If they reach the end of the table, the figures are exact.
 const MAX_SAMPLE_STEPS: usize = 4;
 
 /// The number and the expiry of a table's keys, for the section `Keyspace`. In a bag every value

@@ -136,7 +136,8 @@ fn stop_listening(
     Ok(())
 }
 
-/// Number of subscriptions that a confirmation reports. Shard channels are counted separately.
+/// Returns the number of subscriptions for the reply to `SUBSCRIBE` or `UNSUBSCRIBE`. Shard
+/// channels are counted separately from channels and patterns.
 fn confirmed(kind: SubscriptionKind, session: &Session) -> usize {
     let count = |kind| session.subscriptions().count(kind);
     match kind {

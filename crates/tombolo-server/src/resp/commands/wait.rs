@@ -4,6 +4,8 @@
 //! Replies already wait for the nodes that the setting `ack` requires. These commands let one
 //! client wait for more. For example, on a server with `ack` set to `local`, `SET k v` and then
 //! `WAIT 2 1000` returns once two peers have `k`.
+//!
+//! A *receipt* is the id of a write: its origin and its sequence number.
 
 use std::time::Duration;
 
@@ -75,7 +77,7 @@ fn wait_in_script(args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
 }
 
 /// Parses `WAITAOF`, and returns its number of peers and its timeout. `is_on_disk` is true if the
-/// connection's writes were on disk when they got their replies.
+/// connection uses only strict tables, whose writes are on disk before they get their replies.
 fn parse_waitaof(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), Failure> {
     let local = parse_i64(args.at(1)).ok_or(Failure::NotInteger)?;
     if !(0..=1).contains(&local) {
@@ -94,9 +96,9 @@ fn parse_waitaof(args: Args<'_>, is_on_disk: bool) -> Result<(i64, Duration), Fa
     Ok((peers, timeout))
 }
 
-/// Executes `WAITAOF`. Only strict tables write to disk before they reply, on a majority of the
-/// voters. The reply reports one of these disks as the local disk, and the others as those of
-/// replicas.
+/// Executes `WAITAOF`. Only a strict table has its writes on disk before the reply, on a majority
+/// of the Raft voters. This command counts one of those disks as the local one, and the others as
+/// those of replicas. For example, with three voters it replies 1 and 1.
 async fn waitaof(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let is_on_disk = session.table().backend().has_durable_writes()
         && session.writes().latest_of_each().all(|(table, _)| table.backend().has_durable_writes());

@@ -74,7 +74,8 @@ pub(super) async fn hung_up(
             Err(error) => return error,
             Ok(_) => {}
         }
-        // The waiting command has borrowed the session, so charge this input to a separate account.
+        // The waiting command has borrowed the session, and with it the connection's account in the
+        // memory budget for clients. So count this input in a second account.
         let account = account.get_or_insert_with(|| client.open_account(server.node()));
         if let Err(error) = account.set_usage(buffer.memory_bytes().saturating_sub(before)) {
             return error;

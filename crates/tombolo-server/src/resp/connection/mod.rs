@@ -12,7 +12,8 @@
 //! command stays at the front of the read buffer until it has ended, and later commands wait
 //! behind it, unless they are forwarded in the same call.
 //!
-//! Invariant: the connection charges its memory to the node's budget for clients before every wait.
+//! Invariant: before every wait, the connection *charges* its memory: it reports its size to the
+//! node's budget for clients, which closes the largest connections if they use too much.
 //!
 //! # Replying together
 //!
@@ -93,15 +94,16 @@ pub(crate) struct Connection {
     reply: ReplyBuffer,
     /// Deadline for the rest of a partly received request.
     unfinished: StallTimer,
-    /// True if input was buffered during a blocked write, and has not been executed yet.
+    /// True if input was read while the socket was not accepting replies, and has not been executed
+    /// yet.
     has_read_ahead: bool,
     /// The monotonic time at which the oldest unexecuted input was first seen. It shows whether
     /// that input arrived before the process was last suspended.
     input_seen_at: Option<Duration>,
     /// The time by which the client must have authenticated.
     login_deadline: Option<Instant>,
-    /// Number of upcoming commands that are forwarded one by one, because the leader has refused
-    /// them as a pipeline.
+    /// Number of upcoming commands that are forwarded to the leader one by one, because the leader
+    /// has refused the call that contained them all. See [`Connection::split_pipeline`].
     forward_singly: usize,
     /// True if the last command was forwarded to the leader. The next command probably will be too.
     /// Its [`Pipeline`] parses the following commands itself, so parsing a batch first would be
@@ -256,7 +258,7 @@ impl Connection {
     async fn execute_and_reply(&mut self) -> io::Result<bool> {
         // Send the invalidations of all earlier writes first. Clients use `PING` to wait for them.
         self.session.write_invalidations(&mut self.reply);
-        // If the previous commands have used up the connection's turn, let others run first.
+        // If the previous commands have used up the connection's time slice, let others run first.
         self.session.yield_turn().await;
         loop {
             if !self.read_buffer.is_empty() && self.may_be_stale() {
@@ -309,7 +311,8 @@ impl Connection {
         }
     }
 
-    /// Charges the connection's current memory to the node's budget for clients.
+    /// Reports the connection's current memory to the node's budget for clients, which limits the
+    /// memory of all connections together.
     ///
     /// # Errors
     ///
@@ -320,8 +323,8 @@ impl Connection {
             + self.parser.allocated_bytes()
             + self.reply.allocated_bytes();
         self.session.charge_buffers(buffers).map_err(|_| {
-            // With replies still unsent, the client would mistake this error for the reply to a
-            // command that has run.
+            // Send the error only if no replies are unsent. Otherwise the client would mistake it
+            // for the reply to a command that has run.
             if self.reply.bytes().is_empty() {
                 let _ = self.stream.try_write(OVER_BUDGET).and_then(|_| self.stream.try_flush());
             }
@@ -571,7 +574,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Runs the current command again without the limit of a short run, on a thread of its own.
+    /// Runs the current command again as a long run: on a thread of its own, and without the small
+    /// limit on work that applies on the connection's thread.
     async fn run_long(&mut self) -> Step {
         let start = self.reply.begin(usize::MAX);
         let received = self.parser.args(self.read_buffer.unread());
@@ -617,7 +621,8 @@ impl Connection {
     }
 
     /// Ends the current command: records its statistics, and consumes its `size` bytes of input.
-    /// `is_last` is false if further replies of the same call follow.
+    /// `is_last` is false if the command was forwarded together with further commands, whose
+    /// replies follow.
     fn end(&mut self, size: usize, is_last: bool) {
         let Connection { session, parser, read_buffer, .. } = self;
         dispatch::record_command(session, || first_command(parser, read_buffer.unread()), is_last);
@@ -676,9 +681,9 @@ impl Connection {
         pop: &mut BlockedCommand,
         blocked: &mut Option<BlockedClients>,
     ) -> io::Result<Step> {
-        // The database number may have been given to another table before this client counted as
-        // blocked. In that case `close_renumbered` has left the connection open, so check for it
-        // now. After any later change, `close_renumbered` disconnects the client.
+        // The database number may have been given to another table. `close_renumbered` disconnects
+        // blocked clients then, but has skipped this one if the change came before it counted as
+        // blocked. So check for such an earlier change now.
         if self.session.has_moved() {
             return Err(io::Error::other("the selected database is another table now"));
         }
@@ -740,7 +745,8 @@ impl Connection {
                 pushed = pushed => pushed?,
             }
         };
-        // The reply must follow the invalidations of all writes that preceded the awaited element.
+        // Send the pending cache invalidations before the reply. For example, another client may
+        // have changed a key that this client caches, and then pushed the awaited element.
         self.session.write_invalidations(&mut self.reply);
         self.session.meter_mut().restart();
         self.charge_memory()?;
@@ -969,8 +975,10 @@ impl Connection {
         let not_reading_at =
             *writing.blocked.get_or_insert_with(Instant::now) + NOT_READING_TIMEOUT;
         let is_not_reading = Instant::now() >= not_reading_at;
-        // A client that merely sends faster than it reads gets backpressure, and stays connected.
-        // Only a client that reads nothing at all may have more than `read_ahead` bytes buffered.
+        // Keep reading input up to the limit `read_ahead`. Beyond it, stop reading, so that TCP
+        // slows down a client that merely sends faster than it reads. But if the client has read
+        // nothing for a while, it may be waiting to finish its own write, so read on to avoid a
+        // deadlock.
         let is_below_read_ahead = read_buffer.unread().len() < read_ahead(server);
         let reads = (is_below_read_ahead || is_not_reading)
             && session.login().is_authenticated()
@@ -1049,8 +1057,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends the messages of confirmed subscriptions until `settled` resolves. Appends the messages
-    /// of the `unconfirmed` ones to `withheld`.
+    /// Keeps sending the messages of confirmed subscriptions until `settled` resolves, which means
+    /// that the other nodes know the new subscriptions. Messages of the new, `unconfirmed`
+    /// subscriptions are appended to `withheld`, which the caller sends afterwards.
     async fn deliver_until(
         &mut self,
         mut settled: Pin<&mut impl Future<Output = ()>>,
@@ -1115,7 +1124,7 @@ enum BatchEnd {
     Drained,
     /// The replies must be sent before more commands run.
     RepliesFull,
-    /// The connection has used up its turn, and must let others run.
+    /// The connection has used up its time slice, and must let others run.
     Yield,
     /// The current command has to wait. The number is its size in the read buffer, where it stays.
     Waiting(Step, usize),

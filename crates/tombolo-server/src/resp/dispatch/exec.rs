@@ -1,8 +1,8 @@
 //! Executes `EXEC`.
 //!
-//! The queued data commands run together as one transaction, in the call of a pipeline. The queued
-//! server commands, such as `PUBLISH`, run on this node afterwards, while the reply is assembled in
-//! the order of the queue.
+//! The queued data commands run together as one transaction, in one *call*, the request that a
+//! `Pipeline` sends to the leader. The queued server commands, such as `PUBLISH`, run on this node
+//! afterwards, while the reply is assembled in the order of the queue.
 //!
 //! No transaction spans two tables. Suppose that a client queues `SET a 1`, `SELECT 1`, `SET b 2`.
 //! The first table's commands form the *first part*, and `SET b 2` a *later part*. Each later part
@@ -50,7 +50,8 @@ impl ExecState {
         ExecState { queue, watches, script_keys: ScriptKeyWatches::default(), is_aborted: false }
     }
 
-    /// Wraps a later part of a transaction, which runs like a transaction without watches.
+    /// Wraps a later part of a transaction, such as the commands for a second table. That part runs
+    /// like a transaction of its own, without watched keys.
     fn of_part(queue: MultiQueue) -> ExecState {
         ExecState {
             queue: Box::new(queue),
@@ -60,7 +61,8 @@ impl ExecState {
         }
     }
 
-    /// Runs a later part of a transaction, and returns the replies of its commands.
+    /// Runs a later part of a transaction, such as the commands for a second table. Returns the
+    /// replies of its commands.
     async fn run_part(
         mut self,
         session: &mut Session,
@@ -122,15 +124,16 @@ impl ExecState {
         *writes && !has_error && is_data_command && self.watches.tables().next().is_none()
     }
 
-    /// Prepares the call of the first part, and selects its table. Returns the scripts and
-    /// libraries that the commands name. Fails with `EXECABORT` if the transaction must not run.
+    /// Prepares to run the transaction's first part, which has the data commands of one table, and
+    /// selects that table. Returns the scripts and libraries that the commands name. Fails with
+    /// `EXECABORT` if the transaction must not run.
     pub(super) async fn begin(
         &mut self,
         session: &mut Session,
     ) -> Result<Vec<StoredScript>, Failure> {
         let ExecState { queue, watches, script_keys, .. } = self;
-        // The queue has left the session, so the session no longer charges its memory. Charge the
-        // queue here, together with the two copies that are about to be made.
+        // The queue was taken out of the session, so the memory budget for clients no longer counts
+        // it. Count it here, together with the two copies that are about to be made.
         session.charge_memory(3 * queue.bytes + watches.memory_bytes())?;
         if queue.has_error {
             let text = "EXECABORT Transaction discarded because of previous errors.";
@@ -196,7 +199,8 @@ impl ExecState {
         self.is_aborted = true;
     }
 
-    /// Tracks the keys that the transaction's scripts have read, and publishes their messages.
+    /// For `CLIENT TRACKING`, registers the keys that the transaction's scripts have read. Then
+    /// publishes the messages that the scripts have sent with `PUBLISH`.
     pub(super) async fn apply_side_effects(
         &mut self,
         session: &mut Session,
@@ -207,9 +211,11 @@ impl ExecState {
         session.flush_outbox().await;
     }
 
-    /// Writes the reply of `EXEC`. On the way, runs the server commands and the later parts.
-    /// `results` begins with the replies of the first part, or with the failure of the entire
-    /// transaction.
+    /// Writes the reply of `EXEC`, once the data commands of the first table have run. `results`
+    /// begins with their replies, or with the failure of the entire transaction.
+    ///
+    /// The other queued commands run now, each when its reply is due: server commands such as
+    /// `PUBLISH`, and the later parts, such as the commands for other tables.
     pub(super) async fn end(
         self,
         session: &mut Session,
@@ -276,8 +282,9 @@ impl ExecState {
     }
 }
 
-/// Does what must precede the data commands of a transaction: tracks their keys for the client's
-/// cache, and announces a flush. Returns the scripts and libraries that the commands name.
+/// Does what must precede the data commands of a transaction: registers their keys for
+/// `CLIENT TRACKING`, and invalidates all client-side caches if one of them is a flush. Returns the
+/// scripts and libraries that the commands name.
 fn prepare(
     session: &mut Session,
     queue: &MultiQueue,
@@ -308,8 +315,8 @@ fn prepare(
     Ok(stored)
 }
 
-/// Executes a queued command that belongs to no part, such as `PUBLISH` or `MOVE`. The reply of
-/// `EXEC` begins at the offset `transaction_start`.
+/// Executes a queued command that runs by itself, outside the transaction of any one table, such as
+/// `PUBLISH` or `MOVE`. The reply of `EXEC` begins at the offset `transaction_start`.
 async fn execute_server_command(
     session: &mut Session,
     args: Args<'_>,

@@ -53,7 +53,8 @@ use super::session::multi::{MultiQueue, QueuedCommand};
 use super::session::{ReplyMode, Session};
 use super::statistics::RedactedArgs;
 
-/// Size of a transaction's data commands, in bytes, above which it starts as a long run.
+/// Size of a transaction's data commands, in bytes, above which the transaction runs on a thread of
+/// its own at once (a long run), without a first attempt on the connection's thread.
 const LONG_TRANSACTION_BYTES: usize = 256 << 10;
 
 /// Approximate memory of a queued command besides its arguments, in bytes.
@@ -63,18 +64,19 @@ const QUEUED_COMMAND_OVERHEAD: usize = 64;
 pub(crate) enum Step {
     /// The reply is written.
     Done,
-    /// The command has not begun, because the selected database number is provisional, and may mean
-    /// another table now. The session has to select the number again; see the overview of
-    /// `session`.
+    /// The command has not begun, because the selected database number may mean another table now.
+    /// That can happen while its default table, such as `db4`, is unwritten. The session has to
+    /// select the number again; see the overview of `session`.
     FollowNumber,
     /// The command waits for the end of `CLIENT PAUSE` or `TOMBOLO PAUSE`.
     Paused,
     /// The command waits until a large transaction has released the table's lock.
     Congested,
-    /// The command reads a strict table, and waits for a read barrier.
+    /// The command reads a strict table, and waits for a read barrier: until this node has every
+    /// acknowledged write of that table.
     Barrier,
-    /// The command has to be packed into a call, which goes to the leader. `EXEC` always takes this
-    /// step; its call runs on this node if the transaction only reads.
+    /// The command has to be forwarded to the leader, in a request that is named a *call*. `EXEC`
+    /// always takes this step; its call runs on this node if the transaction only reads.
     Call,
     /// The command needs too much work for the connection's thread, and has to be restarted as a
     /// long run on a thread of its own.
@@ -125,7 +127,8 @@ pub(crate) fn run_batch(
     let Some(mut spec) = first.filter(|_| permitted > 0) else {
         return run_checked(session, requests, args, reply);
     };
-    // The offset in `reply` at which invalidations still have to be inserted; see `run_tracked`.
+    // For a client with `CLIENT TRACKING`: the offset in `reply` at which cache invalidations still
+    // have to be inserted; see `run_tracked`.
     let mut deferred = None;
     let step = with_batch(session, reply.protocol, |session, batch| {
         loop {
@@ -177,7 +180,8 @@ fn run_checked(
 /// Returns the command table entry if the command may join a batch. Does not check ACL permissions.
 ///
 /// `FCALL` never joins, because finding its library takes another lock. A script does not join if
-/// its user is restricted, because encoding the permissions is slow, or if its client has a cache.
+/// its user lacks some ACL permissions, because encoding those for the script is slow. Nor does it
+/// join if its client uses `CLIENT TRACKING`.
 #[inline(always)]
 fn admit(session: &Session, args: Args<'_>) -> Option<&'static Spec> {
     let server = session.server();
@@ -230,8 +234,8 @@ fn run_admitted(
     }
     session.start_command(spec);
     let attempted = run_data_command(session, batch, spec, args, reply);
-    // The invalidations around the reply are read from the table's change feed, which takes the
-    // lock.
+    // `finish_attempt` sends this client's cache invalidations. It reads them from the table's
+    // change feed, which takes the table's lock, so release the lock first.
     if session.tracking().is_some() {
         batch.unlock();
     }
@@ -305,8 +309,8 @@ fn first_attempt(
     reply: &mut ReplyBuffer,
 ) -> Result<Step, Failure> {
     let found = session.server().commands().resolve(args);
-    // Select a provisional database number again before the checks, so that they apply to the table
-    // that the command will really use.
+    // The selected database number may have been given to another table. Select it again before the
+    // checks, so that they apply to the table that the command will really use.
     if session.has_provisional_numbers()
         && matches!(found, Ok(Some(spec)) if session.must_follow(spec))
     {
@@ -417,9 +421,10 @@ fn run_data_command(
     }
 }
 
-/// Executes a command that cannot use the header of its batch. A script needs its text and the
-/// user's permissions. A write command that only reads with these arguments, such as `SORT` without
-/// `STORE`, must not queue behind blocked clients.
+/// Executes a command that needs another [`CallHeader`], the context for the executor, than the
+/// rest of its batch. A script needs its text and the user's permissions there. A write command
+/// that only reads with these arguments, such as `SORT` without `STORE`, needs a header that does
+/// not make it wait behind blocked clients.
 #[inline(never)]
 fn execute_with_own_header(
     session: &mut Session,
@@ -591,20 +596,23 @@ fn is_table_paused(session: &Session, spec: &Spec, args: Args<'_>) -> Result<boo
     Ok(true)
 }
 
-/// Returns true if a command, or the transaction that contains it, starts as a long run at once.
-/// Any other command starts short, and is restarted as a long run if [`Failure::needs_long_run`].
+/// Returns true if a command, or the transaction that contains it, starts as a long run, on a
+/// thread of its own. Any other command is first tried with a small allowance of work, and is
+/// restarted as a long run if [`Failure::needs_long_run`].
 #[inline]
 fn begins_long(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     let is_large = |queue: &MultiQueue| {
         queue.data_commands.bytes().len() + args.size() > LONG_TRANSACTION_BYTES
     };
-    // A flush invalidates client-side caches before it runs, which a short run could not undo.
+    // A flush invalidates client-side caches before it runs. So it must not be tried first, and
+    // then be undone and restarted.
     spec.has(FLUSHES)
         || is_long_script(session, spec, args)
         || session.queue().is_some_and(is_large)
 }
 
-/// Returns true if a command reads this node's copy of a strict table, and so needs a read barrier.
+/// Returns true if a command reads this node's copy of a strict table. It must then first wait
+/// until that copy has every acknowledged write (a read barrier).
 #[inline]
 fn reads_strict_table(session: &Session, spec: &Spec, args: Args<'_>) -> bool {
     // Reading the time counts too: a strict table's clock advances only with the entries of its
@@ -770,8 +778,9 @@ pub(crate) fn finish_attempt(
     Step::Done
 }
 
-/// The slow path of [`finish_attempt`]: an error, a wait, or a client with a cache. Continues with
-/// the position of the reply, or breaks with the step in which the command waits.
+/// The slow path of [`finish_attempt`]: an error, a wait, or a client with `CLIENT TRACKING`.
+/// Returns `Continue` with the position of the reply, or `Break` with the step in which the command
+/// waits.
 #[inline(never)]
 fn finish_unusual_attempt(
     session: &mut Session,
@@ -861,8 +870,8 @@ fn log_slow(session: &Session, spec: &Spec, args: Args<'_>, time: Duration) {
     }
 }
 
-/// Reports a command that looks like a lock or a job queue, and shows it to `MONITOR` clients. The
-/// command must have passed its checks.
+/// Passes a command to the detector of locks and job queues (see `risky_uses`), and shows it to
+/// `MONITOR` clients. The command must have passed its checks.
 #[inline]
 fn observe(session: &mut Session, spec: &Spec, args: Args<'_>) {
     if let Some(found) = session.server().usage_detector().detect(spec, args) {

@@ -1,4 +1,4 @@
-//! Forwards consecutive commands of one connection to the leader as one call.
+//! Forwards consecutive commands of one connection to the leader in one request, named a *call*.
 //!
 //! Without this, each write of a client's pipeline would cost a round trip between nodes.
 //!
@@ -52,13 +52,13 @@ const MAX_SOURCE_BYTES: usize = 256 << 10;
 /// Number of commands for which a pipeline allocates memory in advance.
 const PREALLOCATED_COMMANDS: usize = 16;
 
-/// The commands of one call to the leader.
+/// Consecutive commands of one client that are forwarded to the leader in one request, a *call*.
 ///
 /// Invariant: `forwarded` is a prefix of `joined` and of `commands`. It has at least the first
 /// command, and never ends inside a transaction.
 #[derive(Default)]
 pub(crate) struct Pipeline {
-    /// All commands that have joined, including `MULTI` and `EXEC`.
+    /// All commands that were accepted into the pipeline, including `MULTI` and `EXEC`.
     joined: Vec<JoinedCommand>,
     /// The transaction of the first command, if that is EXEC.
     exec: Option<ExecState>,
@@ -66,7 +66,7 @@ pub(crate) struct Pipeline {
     commands: Vec<u8>,
     /// The range in `commands` of each complete transaction.
     execs: Vec<Range<usize>>,
-    /// The transaction whose `MULTI` has joined, but whose `EXEC` has not.
+    /// The transaction whose `MULTI` is in the pipeline, but whose `EXEC` is not yet.
     open: Option<OpenTransaction>,
     /// The part that is really forwarded: everything up to the last write. Trailing reads are
     /// faster on this node.
@@ -104,8 +104,8 @@ impl Pipeline {
             return pipeline;
         }
         assert!(session.queue().is_none(), "a command after MULTI is queued, and does not travel");
-        // A `NOLOOP` client needs the receipt of each write, to tell its own changes from those of
-        // others.
+        // A client with `CLIENT TRACKING … NOLOOP` must get no invalidations for its own writes.
+        // Telling those from others needs the id of each write, so forward one at a time.
         pipeline.is_closed = session.tracking().is_some_and(|it| it.options.no_loop);
         pipeline.join(session, spec, first);
         pipeline.push(
@@ -327,8 +327,8 @@ impl Pipeline {
         call
     }
 
-    /// Tracks the keys that the scripts of the session's transaction have read, and publishes their
-    /// messages.
+    /// If the pipeline begins with `EXEC`: registers the keys that the transaction's scripts have
+    /// read for `CLIENT TRACKING`, and publishes the scripts' messages.
     pub(crate) async fn apply_side_effects(
         &mut self,
         session: &mut Session,
@@ -439,9 +439,9 @@ pub(crate) enum CallOutcome {
     Failed(Failure),
 }
 
-/// Returns true if a transaction of this client may join a pipeline behind other commands. That is
-/// not so if this node has more to do than to check each command, for example if it must check
-/// watched keys.
+/// Returns true if this client's transactions may be forwarded in one pipeline with other commands.
+/// They may not if `EXEC` needs extra work on this node, such as checking watched keys or
+/// registering keys for `CLIENT TRACKING`, or if the table cannot take the write now.
 fn takes_transactions(session: &Session) -> bool {
     session.watches().tables().next().is_none()
         && session.tracking().is_none()

@@ -42,13 +42,13 @@ use crate::timeouts::{
 /// Memory of one key's entry in a wait queue, besides three copies of the key, in bytes.
 const WAIT_QUEUE_ENTRY_BYTES: usize = 768;
 
-/// For [`ClaimTimer`]: the pause after a check of a consumer group's pending entries, as a multiple
-/// of the time that the check took. It bounds the cost of a busy group with very many pending
-/// entries.
+/// For [`ClaimTimer`]: after a check of a consumer group's pending entries, changes of the stream
+/// are ignored for this many times as long as the check took. That bounds the cost of a busy group
+/// with very many pending entries.
 const PAUSE_FACTOR: u32 = 10;
 
-/// For [`ClaimTimer`]: the time between two checks by a consumer that is not first in the queue, as
-/// a multiple of the time that a check takes.
+/// For [`ClaimTimer`]: a consumer that is not first in its node's queue checks the pending entries
+/// only as a fallback. Between two checks, it waits this many times as long as a check takes.
 const STANDBY_FACTOR: u32 = 10_000;
 
 /// A blocking command that waits for an element in some keys.
@@ -66,7 +66,8 @@ pub(crate) struct BlockedCommand {
     /// The name of the wait queue at each key, such as a consumer group. `None` if the command does
     /// not compete with others, like `XREAD`.
     queue_name: Option<Vec<u8>>,
-    /// The command's ticket in the leader's wait queues, between two attempts.
+    /// The command's ticket, which keeps its position in the leader's queues of blocked clients.
+    /// `Some` only between two attempts, because a running attempt has the ticket itself.
     ticket_guard: Option<TicketGuard>,
     deadline: Option<Instant>,
     unblocked: oneshot::Receiver<Unblock>,
@@ -116,7 +117,8 @@ impl BlockedCommand {
         Arc::clone(&self.command)
     }
 
-    /// Takes over the ticket of an attempt that has found no element, if the leader has queued it.
+    /// Call this after an attempt has found no element. If the leader has put the command's ticket
+    /// into its queues of blocked clients, takes charge of renewing and removing that ticket.
     pub(crate) fn keep_ticket(&mut self, ticket: Option<WaitTicket>) {
         if let Some(ticket @ WaitTicket { rank: Some(rank), .. }) = ticket {
             self.watch.set_rank(rank);
@@ -124,7 +126,8 @@ impl BlockedCommand {
         }
     }
 
-    /// Passes the ticket on to the next attempt.
+    /// Call this before the next attempt, which takes charge of the command's ticket. The ticket
+    /// keeps its position in the leader's queues.
     pub(crate) fn begin_attempt(&mut self) {
         self.ticket_guard.take().into_iter().for_each(TicketGuard::hand_over);
     }
@@ -210,7 +213,8 @@ async fn sleep_until_some(deadline: Option<Instant>) {
     }
 }
 
-/// Owns a ticket that is queued at the leader. Dropping the guard removes the ticket there.
+/// Owns a *ticket*: an entry at the leader that keeps a blocked client's position in the wait
+/// queues, or that locks a key for a `MOVE`. Dropping the guard removes the ticket there.
 pub(super) struct TicketGuard {
     table: RawTable,
     /// `None` once the ticket has been passed on to another attempt.
@@ -218,7 +222,7 @@ pub(super) struct TicketGuard {
 }
 
 impl TicketGuard {
-    /// Takes over the ticket of an attempt that has found no element.
+    /// Takes charge of a ticket, and removes it at the leader when the guard is dropped.
     pub(super) fn new(table: RawTable, ticket: WaitTicket) -> TicketGuard {
         TicketGuard { table, ticket: Some(ticket) }
     }
@@ -365,8 +369,9 @@ impl ClaimTimer {
                     () = async { sleep(pause).await; self.watch.arrival().await } => {}
                 }
             } else if self.has_tried {
-                // The attempt has failed: the leader's clock is behind, or another node's claim has
-                // not arrived here yet.
+                // The attempt has failed, although the entry looks idle here. Either the leader's
+                // clock is behind, or a consumer on another node has claimed the entry, and that
+                // write has not arrived here yet.
                 self.has_tried = false;
                 self.watch.next_attempt(true).await;
             } else {

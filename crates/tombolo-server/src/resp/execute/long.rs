@@ -1,9 +1,9 @@
 //! Long runs: commands that need too much work for the connection's thread.
 //!
-//! A command gets here after its short run has exhausted its allowance, or directly if it is known
-//! to be long, such as `FLUSHDB`. It is packed into a call of its own. A read runs on a blocking
-//! thread of this node. A write goes to the leader, even if that is this node, so that it waits for
-//! its turn in the sequencer.
+//! A command gets here after its first attempt, the *short run*, has exceeded its small allowance
+//! of work, or directly if it is known to be long, such as `FLUSHDB`. It is encoded as a request (a
+//! *call*) of its own. A read runs on a blocking thread of this node. A write goes to the leader,
+//! even if that is this node, so that it waits for its turn in the sequencer.
 //!
 //! A large delete needs memory for its transaction, which a node at its memory limit lacks,
 //! although that node needs the delete most. `FLUSHDB` and the removal of a range then fall back to
@@ -34,7 +34,8 @@ use crate::strict_tables::may_split_deletes;
 /// step of the scan, and the total bytes of keys in one `DEL`.
 const FLUSH_CHUNK: (usize, usize) = (256, 256 << 10);
 
-/// Executes the current command as a long run, and writes its reply.
+/// Executes the current command on a thread of its own, here or on the leader, and writes its
+/// reply.
 pub(crate) async fn execute_long(
     session: &mut Session,
     args: Args<'_>,
@@ -130,7 +131,8 @@ async fn remove_in_chunks(
             Ok(result) => removal.apply_response(&result, reply),
             Err(error) => Err(session.server().failure_of(error)),
         };
-        // The usual errors invite the client to repeat the command, which could remove too much.
+        // After the first chunk, reply `UNCERTAIN`. The usual errors invite the client to repeat
+        // the command, which could remove too much now that a part of the range is gone.
         done.map_err(|failure| match has_begun {
             true => Failure::Other(format!(
                 "UNCERTAIN only a part of the range was removed; read the key before retrying. \
@@ -219,7 +221,8 @@ impl ScriptKeyWatches {
         Ok(())
     }
 
-    /// Tracks the keys that the scripts have read. A key that they did not declare may have changed
+    /// Registers the keys that the scripts have read, so that their next change sends the client an
+    /// invalidation. A key that a script did not declare was not watched, and may have changed
     /// unnoticed, so it is invalidated at once.
     pub(crate) fn track(self, session: &mut Session, side_effects: &SideEffects) {
         let Some(tracking) = session.tracking_mut() else { return };

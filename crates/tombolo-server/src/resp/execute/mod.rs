@@ -1,8 +1,8 @@
 //! Runs data commands on a table: on this node, or on the leader.
 //!
 //! A command's entry in the command table says where it may run:
-//! - A read runs on this node, without the table's lock. In a strict table it passes a read barrier
-//!   first.
+//! - A read runs on this node, without the table's lock. In a strict table it first waits until
+//!   this node has every acknowledged write (a *read barrier*).
 //! - A write runs on this node too, if the node may write ([`LocalBatch`]). Otherwise it is
 //!   forwarded to the leader in a *call* ([`forward_call`]). A call is a header with the client's
 //!   context, followed by encoded commands. The leader executes it in [`procedure`], with the same
@@ -49,14 +49,16 @@ use super::session::Session;
 use super::settings::Settings;
 use super::statistics::RedactedArgs;
 
-/// Units of work after which a batch releases the table's lock before its next command. It is an
-/// eighth of [`Allowance::SHORT`], so that each command still has most of that allowance.
+/// Units of work after which a batch releases the table's lock before its next command. A
+/// transaction counts its work in such units, and [`Allowance::SHORT`] of them take about two
+/// milliseconds. This is an eighth of that, so each command still has most of the allowance.
 const MAX_WORK_UNDER_LOCK: u64 = {
     let (Allowance::Fixed(units) | Allowance::Proportional(units)) = Allowance::SHORT;
     units / 8
 };
 
-/// Number of copies of a call on its way to the leader: the call, the request, and the frame.
+/// Number of copies of a forwarded command that exist on its way to the leader: in the encoded
+/// call, in the node's request, and in the link's frame. All count as the client's memory.
 const CALL_COPIES: usize = 3;
 
 // Short runs on this node.
@@ -82,8 +84,9 @@ impl From<Failure> for TransactionFailure {
     }
 }
 
-/// What consecutive commands of one connection share: the executor with its header, and the table's
-/// lock, which is kept from the first write on. Each command is still its own transaction.
+/// What consecutive commands of one connection share: the executor with the client's context (its
+/// [`CallHeader`]), and the table's lock, which is kept from the first write on. Each command is
+/// still its own transaction.
 ///
 /// Invariant: the commands that run without releasing the lock together do no more work than
 /// [`Allowance::SHORT`], which a single command may use too. So other writers wait no longer for a
@@ -122,8 +125,9 @@ impl LocalBatch<'_> {
         self.transactions.execute(session, &mut self.executor, spec, order, args, reply)
     }
 
-    /// Does the same as [`LocalBatch::execute`] for a command that needs another header than the
-    /// rest of the batch, such as a script.
+    /// Does the same as [`LocalBatch::execute`] for a command that needs other context than the
+    /// rest of the batch. For example, the `header` of a script has its text and the user's
+    /// permissions.
     pub(crate) fn execute_with_header(
         &mut self,
         session: &mut Session,
@@ -280,7 +284,8 @@ struct MeteredCommand<'c, 'e> {
     args: Args<'c>,
     reply: &'c mut ReplyBuffer,
     reply_start: usize,
-    /// Units of work that were done before the next run, since the table's lock was taken.
+    /// Units of work that were done since the table's lock was taken, by earlier commands and by
+    /// earlier runs of this one. They reduce the allowance of the next run.
     earlier_work: u64,
     /// Units of work of all runs so far.
     work: u64,
@@ -313,8 +318,8 @@ pub(crate) enum RunLength {
     Long,
 }
 
-/// Returns the header for commands in the selected table. It carries no permissions, so this node
-/// must have checked the commands.
+/// Returns the context with which the executor runs commands in the selected table, such as the
+/// RESP version. It carries no ACL permissions, so this node must have checked the commands.
 #[inline]
 pub(crate) fn header(session: &Session, protocol: Protocol) -> CallHeader<'static> {
     CallHeader {
@@ -350,7 +355,10 @@ pub(crate) fn script_header<'a>(
 }
 
 /// Executes a call on the leader, and returns the encoded replies. This is the other end of
-/// [`forward_call`]. The transaction comes with a meter only if the call is long.
+/// [`forward_call`].
+///
+/// A [`Meter`] limits the call's work. For a long run the node has already attached one to
+/// `transaction`. A transaction without a meter is therefore a short run, and gets one here.
 pub(crate) fn procedure(
     node: &Weak<Node>,
     commands: &CommandTable,
@@ -414,8 +422,8 @@ async fn call_leader(
     Ok(result)
 }
 
-/// Executes a read-only call on this node's copy of `table`, after a read barrier if the table is
-/// strict.
+/// Executes a read-only call on this node's copy of `table`. If the table is strict, first waits
+/// until that copy has every acknowledged write.
 pub(crate) async fn read(
     session: &mut Session,
     table: &RawTable,
@@ -439,8 +447,9 @@ pub(crate) async fn read(
     Ok(result.into())
 }
 
-/// Runs a long read on a thread of its own. If concurrent writes keep invalidating it, forwards it
-/// to the leader, which can make the writers wait.
+/// Runs a slow read-only call on a thread of its own. The read is repeated if a concurrent write
+/// changes its data. If that keeps happening, the call is forwarded to the leader, which can make
+/// the writers wait.
 async fn read_long(
     session: &mut Session,
     table: &RawTable,
@@ -493,15 +502,17 @@ pub(crate) fn parse_call_result<'a>(
     session: &mut Session,
     bytes: &'a [u8],
 ) -> Result<CallResponse<'a>, Failure> {
-    // Charge the result twice, because its replies are about to be copied to the reply buffer.
+    // Count the result twice in the memory budget for clients, because its replies are about to be
+    // copied to the reply buffer.
     session.charge_memory(2 * bytes.len())?;
     let mut result = CallResponse::parse(bytes)?;
     apply_side_effects(session, &mut result.side_effects);
     Ok(result)
 }
 
-/// Applies the effects that executed commands have left to the client's node: statistics, refusals
-/// for `ACL LOG`, lines for `MONITOR`, and messages to publish.
+/// Applies the effects of executed commands that belong on the client's node, even if the leader
+/// ran the commands: statistics, refusals for `ACL LOG`, lines for `MONITOR`, and messages to
+/// publish.
 #[inline]
 fn apply_side_effects(session: &mut Session, side_effects: &mut SideEffects) {
     session.record_lookups_and_rank(side_effects);
@@ -512,7 +523,7 @@ fn apply_side_effects(session: &mut Session, side_effects: &mut SideEffects) {
 
 /// Returns true if [`apply_side_effects`] may take a lock, so that the caller must release the
 /// table's lock first. It takes locks to log an ACL refusal, to show the commands of a script to
-/// `MONITOR`, and to report a risky use as a job queue.
+/// `MONITOR`, and to report that a script uses the table as a job queue (see `risky_uses`).
 fn needs_other_locks(session: &Session, side_effects: &SideEffects) -> bool {
     let commands = session.server().commands();
     let uses = session.server().usage_detector();
@@ -583,9 +594,9 @@ pub(crate) async fn catch_up(
     }
 }
 
-/// Lets the leader of `table` execute one internal command, as a long run that does not queue
-/// behind blocked clients. The outer error is that of the request, and the inner one that of the
-/// command.
+/// Lets the leader of `table` execute a command that the server has composed itself, such as the
+/// `RESTORE` of a `MOVE`. It runs on a thread of its own, and does not queue behind blocked
+/// clients. The outer error is that of the request, and the inner one that of the command.
 pub(crate) async fn execute_at_leader(
     session: &mut Session,
     table: &RawTable,

@@ -9,7 +9,8 @@
 //! every matching key.
 //!
 //! Invariant: whenever an entry is removed, for example to free memory, its client gets an
-//! invalidation. The only exception is the client's own write with `NOLOOP`.
+//! invalidation. The only exception is the client's own write with `NOLOOP`, the option with which
+//! a client declines invalidations for its own writes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::take;
@@ -200,9 +201,9 @@ impl TrackedKeys {
         keys.any(|key| tracked.readers.get(key).is_some_and(has_client))
     }
 
-    /// Sends a client the invalidation for a change that happened before the key was tracked,
-    /// unless the client has already got an invalidation. While a `NOLOOP` client is writing the
-    /// key, the invalidation is [deferred](TrackedKeys::defer).
+    /// Handles a change that happened after a script had read `key`, but before the key was
+    /// tracked. Sends the client an invalidation, unless it has already got one. While a `NOLOOP`
+    /// client is writing the key, the invalidation is [deferred](TrackedKeys::defer).
     pub(crate) fn invalidate_missed(&self, caches: &TrackingClients, client: u64, key: &[u8]) {
         let mut tracked = lock(&self.0);
         if let Some((_, has_missed)) = tracked.writers(key).iter_mut().find(|(it, _)| *it == client)
@@ -249,7 +250,9 @@ impl TrackedKeys {
         [tracked.readers.len(), tracked.readers.values().map(Vec::len).sum()]
     }
 
-    /// Defers the invalidations of a key for a `NOLOOP` client that is about to write it.
+    /// Holds back the invalidations of `key` for a client that is about to write it. The client has
+    /// the option `NOLOOP`, so it must get none for its own write. [`TrackedKeys::release`] must
+    /// follow, once it is known who has changed the key.
     pub(crate) fn defer(&self, client: u64, key: &[u8]) {
         lock(&self.0).deferred.entry(key.into()).or_default().push((client, false));
     }
@@ -333,8 +336,8 @@ struct TrackingTable {
     ///
     /// Invariant: it is 0 exactly if `readers` is empty.
     bytes: usize,
-    /// The account for these bytes in the budget for clients. If the budget closes it, all keys are
-    /// invalidated.
+    /// Counts `bytes` against the node's memory budget for clients. If the clients exceed the
+    /// budget and this account is the largest, all tracked keys are invalidated.
     account: Option<Account>,
 }
 

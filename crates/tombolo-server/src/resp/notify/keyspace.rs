@@ -56,11 +56,12 @@ impl EventClasses {
         self.has(b'K') || self.has(b'E')
     }
 
-    /// Returns the classes that commands need not announce, as a bit set for
-    /// [`ClientContext::unwanted`].
+    /// Returns the classes of events that are switched off, as a bit set for
+    /// [`ClientContext::unwanted`]. Commands need not replicate the names of such events.
     pub(crate) fn unwanted(self) -> u64 {
-        // If `del` events (class `g`) are wanted, commands must announce `new` (class `n`) too. A
-        // `new` for a hash reveals that the expiry of its last field had deleted the key.
+        // If `del` events (class `g`) are wanted, commands must report `new` (class `n`) too.
+        // Suppose that the last field of a hash expires, and `HSET` then recreates the hash. Only
+        // its `new` reveals that the key was gone in between, and needs a `del`.
         let new = EventClasses::of(b'n').filter(|_| self.has(b'g')).unwrap_or_default();
         let wanted = self.0 | new.0;
         let bit =
@@ -133,7 +134,8 @@ pub(super) fn is_removal_record(subject: Subject<'_>, event: &WatchEvent) -> boo
         && subject.is_removal(value)
 }
 
-/// Returns true if the event only compacts counter shards, which changes no value.
+/// Returns true if the event belongs to a compaction of counter shards, which is garbage
+/// collection. That changes no counter's value, so it needs no notification.
 pub(super) fn is_compaction(table: &RawTable, subject: Subject<'_>, event: &WatchEvent) -> bool {
     let Aspect::Increments(_, name) = subject.aspect else { return false };
     let is_left =
@@ -293,11 +295,12 @@ pub(super) struct KeyEndTracker {
     /// String keys that were reported as expired, and of which no record is left. The change feed
     /// may still have unread removals of their counter shards, which must not give a second event.
     freed: HashSet<Arc<[u8]>>,
-    /// The collection from which the latest changes deleted records. It may be empty now.
+    /// The collection from which the latest changes deleted records. It may be empty now, and then
+    /// needs a `del`; see [`KeyEndTracker::take_emptied`].
     shrunk: Option<Arc<[u8]>>,
-    /// Collections that were `shrunk`, but were not empty when they were checked. They may have
-    /// become empty in between, and have been refilled by a write that is still unread in the
-    /// change feed.
+    /// Collections that have lost elements, but were not empty when they were checked. The check
+    /// reads the current table, which is ahead of the feed. So such a collection may have been
+    /// empty for a moment, and still need a `del`; see [`KeyEndTracker::was_emptied`].
     refilled: HashSet<Arc<[u8]>>,
     /// Keys that were reported as expired, and that the current transaction has written since.
     rewritten: HashSet<Arc<[u8]>>,
@@ -392,7 +395,7 @@ impl KeyEndTracker {
         self.freed.remove(key) | self.expired.remove(key)
     }
 
-    /// Notes that a transaction with announcements has written `key`.
+    /// Notes that `key` was written by a transaction that has replicated its own event names.
     pub(super) fn mark_written_in_transaction(&mut self, key: &Arc<[u8]>) {
         if self.mark_written(key) {
             self.rewritten.insert(Arc::clone(key));
@@ -400,8 +403,9 @@ impl KeyEndTracker {
     }
 
     /// Records that the next change in the feed is not a write of the current transaction, but the
-    /// expiry of an old record which the transaction then replaces. Announcements do not cover that
-    /// expiry, so it needs a notification of its own.
+    /// expiry of an old record which the transaction then replaces. The event names that the
+    /// transaction has replicated do not include that expiry, so it needs a notification of its
+    /// own.
     pub(super) fn mark_next_as_expiry(&mut self) {
         self.next_is_expiry = true;
     }
@@ -419,7 +423,7 @@ impl KeyEndTracker {
         next_is_expiry && has_passed(table, *at) && !self.rewritten.contains(key)
     }
 
-    /// Notes that all changes of a transaction with announcements were read.
+    /// Notes that all changes were read of a transaction that has replicated its own event names.
     pub(super) fn end_transaction(&mut self) {
         self.rewritten = HashSet::new();
         self.next_is_expiry = false;
@@ -454,8 +458,9 @@ impl KeyEndTracker {
         }
     }
 
-    /// Returns true if the announcement `it` proves that its key had become empty: it is the event
-    /// `new`, for a collection that had lost elements before.
+    /// Returns true if the event `it` proves that its key had become empty, so that a `del` must be
+    /// published first. For example, a hash has lost fields, and a command then reports `new` for
+    /// that key. The hash cannot have existed in between.
     pub(super) fn was_emptied(&mut self, it: &Announcement<'_>) -> bool {
         let has_shrunk = self.shrunk.take_if(|key| **key == *it.key).is_some();
         (self.refilled.remove(it.key) || has_shrunk) && it.name == "new"

@@ -42,9 +42,11 @@ use crate::timeouts::SKIP_POLL_INTERVAL;
 use caches::ChangedKey;
 use keyspace::{EventName, KeyEndTracker};
 
-/// Maximum number of changes that are reported before yielding to other tasks.
+/// Maximum number of changes that are read from a table's feed in one batch, before yielding to
+/// other tasks.
 const MAX_BATCH_CHANGES: usize = 256;
-/// Number of such batches above which a connection catches up in `block_in_place`.
+/// If a connection has to read more than this many batches of changes from a feed, it does so in
+/// `block_in_place`, so that other connections can run meanwhile.
 const MAX_INLINE_BATCHES: u64 = 16;
 /// The value of [`FollowedTable::database`] for a table without a database number.
 const UNNUMBERED: u8 = u8::MAX;
@@ -133,7 +135,8 @@ impl Notifier {
         }
     }
 
-    /// Follows a table from its next change on.
+    /// Starts to turn the changes of `table` into notifications and invalidations, from its next
+    /// change on. Does nothing new if the table is followed already.
     pub(crate) fn follow(self: &Arc<Notifier>, table: &RawTable) -> Arc<FollowedTable> {
         self.follow_by(table, |table| table.watch_changes(Filter::All))
     }
@@ -165,7 +168,7 @@ impl Notifier {
                     task,
                 }),
             });
-            // The task must not keep the node running.
+            // The task gets only weak references, so that it does not keep the node running.
             task::spawn(run(
                 Arc::downgrade(self),
                 Arc::downgrade(&followed),
@@ -227,7 +230,8 @@ impl Notifier {
     }
 
     /// Sends the notifications and invalidations for the changes that a table has had so far. If no
-    /// client has a cache, this covers only the first [`MAX_BATCH_CHANGES`] changes.
+    /// client uses `CLIENT TRACKING`, this handles only the first [`MAX_BATCH_CHANGES`] changes,
+    /// and leaves the rest to the table's task.
     pub(crate) fn catch_up(&self, table: &RawTable) {
         if self.is_wanted()
             && let Some(followed) = self.find(table.name())
@@ -249,14 +253,16 @@ impl Notifier {
     }
 }
 
-/// A table whose changes are followed.
+/// A table whose change feed this node reads, to send keyspace notifications and cache
+/// invalidations for its changes.
 pub(crate) struct FollowedTable {
     pub(crate) table: RawTable,
     /// Database number of the table, for notifications.
     database: AtomicU8,
     /// True if the table was [unavailable](RawTable::outage) on this node at the last check.
     is_unserved: AtomicBool,
-    /// The [version](RawTable::feed_version) of the table up to which all changes were reported.
+    /// The [position in the table's feed](RawTable::feed_version) up to which the notifications and
+    /// invalidations of all changes were sent.
     reported: AtomicU64,
     pub(crate) readers: TrackedKeys,
     /// The position in the table's feed. Lock it before `readers`.
@@ -268,8 +274,8 @@ impl FollowedTable {
         self.reported.load(Ordering::Acquire) >= version
     }
 
-    /// Reports all changes that the table has had so far. The size of the table's feed bounds the
-    /// work, even if writers go on meanwhile.
+    /// Sends the notifications and invalidations for all changes that the table has had so far. The
+    /// size of the table's feed bounds the work, even if writers go on meanwhile.
     fn catch_up(&self, notifier: &Notifier) {
         let version = self.table.feed_version();
         if self.has_reported(version) {
@@ -287,8 +293,9 @@ impl FollowedTable {
         run_step(batches > MAX_INLINE_BATCHES, || (0..batches).any(|_| is_done_after_batch()));
     }
 
-    /// Reports up to [`MAX_BATCH_CHANGES`] pending changes, and makes sure that the table's task is
-    /// woken for further ones. Returns `Ready` if the table was dropped.
+    /// Sends the notifications and invalidations for up to [`MAX_BATCH_CHANGES`] unread changes,
+    /// and makes sure that the table's task is woken for further ones. Returns `Ready` if the table
+    /// was dropped.
     fn report_changes(&self, notifier: &Notifier) -> Poll<()> {
         let FeedPosition { watch, key_ends, announced, skips, task } = &mut *lock(&self.reading);
         let version = self.table.feed_version();
@@ -304,8 +311,8 @@ impl FollowedTable {
         {
             let Some(event) = event else { return Poll::Ready(()) };
             if event == WatchEvent::Reset {
-                // After a reset, the watch would replay the table's content. Those records are not
-                // changes.
+                // A reset means that the watch has lost its place in the feed. It would now replay
+                // the table's content, but those records are not changes. So start a new watch.
                 let from_now = self.table.watch_changes(Filter::All);
                 *watch = from_now.with_announcements().without_payloads();
                 *announced = None;
@@ -370,8 +377,8 @@ impl FollowedTable {
         }
     }
 
-    /// Publishes the events that the table has `announced` for expired fields, which all belong to
-    /// one hash.
+    /// Publishes the notifications for expired fields, which all belong to one hash. `announced`
+    /// has the encoded events, which the feed delivers instead of the deletes of those fields.
     fn publish_expired_fields(
         &self,
         notifier: &Notifier,
@@ -392,8 +399,9 @@ impl FollowedTable {
         batch.latest = None;
     }
 
-    /// Handles one change: publishes an inferred notification unless the change `is_announced`, and
-    /// records its key for invalidation.
+    /// Handles one change of a record, and notes its key for cache invalidation. `is_announced` is
+    /// true if the command that made the change has replicated the names of its events. Otherwise
+    /// this publishes a notification whose name is inferred from the change.
     fn on_event(
         &self,
         notifier: &Notifier,
@@ -482,9 +490,11 @@ impl FollowedTable {
 struct FeedPosition {
     watch: Watch,
     key_ends: KeyEndTracker,
-    /// The announcements of the transaction whose changes are being read, if it has made any.
+    /// The encoded event names, such as `lpush`, that the transaction being read has replicated
+    /// with its writes. `None` outside such a transaction.
     announced: Option<Vec<u8>>,
-    /// The table's count of [skipped writes](RawTable::skips) at the last check.
+    /// The table's count of [skips](RawTable::skips) at the last check. If the count grows, a sync
+    /// may have passed over writes, so that subscribers have missed their notifications.
     skips: u64,
     /// The waker of the table's task. Connections poll the feed with this waker too, so that the
     /// task stays registered.
@@ -514,7 +524,8 @@ fn run_step<R>(is_long: bool, step: impl FnOnce() -> R) -> R {
     if is_long { block_in_place(step) } else { step() }
 }
 
-/// The task of a followed table. Reports its changes until it is dropped, or no client needs them.
+/// The background task that reads a table's feed, and sends the notifications and invalidations. It
+/// ends when the table is dropped, or when no client needs its changes any more.
 async fn run(
     notifier: Weak<Notifier>,
     followed: Weak<FollowedTable>,

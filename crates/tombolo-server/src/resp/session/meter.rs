@@ -6,7 +6,8 @@
 //!
 //! Reading the clock costs as much as a short command. So in a pipeline of 100 `GET`s the clock is
 //! read once, and the commands share the time equally. Until then, their part of the turn is
-//! estimated from their number and their units of work. A command that may be slow is timed alone.
+//! estimated from their number and their *units of work*, which each transaction counts as it runs.
+//! A command that may be slow is timed alone.
 
 use std::mem::take;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,8 +31,8 @@ const NANOS_PER_UNIT: u64 = 16;
 pub(crate) struct CommandMeter {
     /// The time at which the clock was last read.
     since: Instant,
-    /// Counts the work of a short run. It is moved into the running transaction and back, which
-    /// avoids the atomic operations of cloning it.
+    /// Counts and limits the work of the running command. It is moved into the command's
+    /// transaction and back, which avoids the atomic operations of cloning it.
     work: Option<tombolo_data::Meter>,
     /// The used part of the connection's turn, in nanoseconds.
     busy: u64,
@@ -71,13 +72,15 @@ impl CommandMeter {
         self.since = Instant::now();
     }
 
-    /// True if the connection has used up its turn.
+    /// True if the connection has used up its time slice of [`TURN_NANOS`], and should let others
+    /// run.
     #[inline]
     pub(crate) fn is_turn_over(&self) -> bool {
         self.busy > TURN_NANOS
     }
 
-    /// Charges the transfer of `bytes` to the turn, at about a nanosecond per byte.
+    /// Counts the time for reading or writing `bytes` towards the connection's time slice, at about
+    /// a nanosecond per byte.
     #[inline]
     pub(crate) fn record_transfer(&mut self, bytes: usize) {
         self.busy += bytes as u64;
@@ -95,8 +98,8 @@ impl CommandMeter {
         transaction.set_meter(work);
     }
 
-    /// Takes the meter back from `transaction`, and charges its work to the turn. Returns the units
-    /// of work.
+    /// Takes back the work counter that [`CommandMeter::allow`] gave to `transaction`, and counts
+    /// that work towards the connection's time slice. Returns the units of work.
     #[inline]
     pub(crate) fn count_work(&mut self, transaction: &mut Transaction<'_>) -> u64 {
         self.work = transaction.take_meter();
@@ -151,8 +154,9 @@ impl CommandMeter {
         // If several commands share the measurement, it is unknown which one was slow.
         let is_alone = self.runs == [(spec.number, 1)];
         let time = self.read_clock(statistics);
-        // The command's units of work are already charged to the turn. Any further time was spent
-        // waiting for the table's lock or for the processor, and should not shorten the turn.
+        // `count_work` has already added an estimate for this command to the time slice, and
+        // `read_clock` has now added the measured time too. Take the latter back: any excess was
+        // spent waiting for the table's lock or for the processor.
         if self.is_metered && spec.is_short() {
             self.busy -= time.as_nanos() as u64;
         }

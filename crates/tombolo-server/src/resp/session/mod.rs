@@ -21,12 +21,12 @@
 //! application sends `TOMBOLO CREATE rooms INDEX 4`, perhaps on that very connection. The
 //! connection must then use `rooms`, without an error and without a reconnect.
 //!
-//! So a number is *provisional* if the session has opened it while its default table was unwritten.
-//! Before each command, the session checks that such a number still means the same table, and
-//! otherwise selects the number again. The first write to the default table makes the number
-//! permanent, and ends the checks. A connection that has state in the old table, such as a write, a
-//! transaction, or watched or cached keys, is closed instead. Its client reconnects, and gets the
-//! new table.
+//! So a number is *provisional* if the session has opened it while its default table was still
+//! unwritten, which makes that table a *placeholder*. Before each command, the session checks that
+//! such a number still means the same table, and otherwise selects the number again. The first
+//! write to the default table makes the number permanent, and ends the checks. A connection that
+//! has state in the old table, such as a write, a transaction, or watched or cached keys, is closed
+//! instead. Its client reconnects, and gets the new table.
 
 pub(super) mod meter;
 pub(crate) mod multi;
@@ -71,16 +71,16 @@ use subscriptions::{SubscriptionKind, Subscriptions};
 use tracking::{Tracking, TrackingOptions};
 use writes::{ScriptOutbox, WriteTracker};
 
-/// The memory of an idle connection, in bytes. A connection's account changes in steps of this
-/// size.
+/// The memory of an idle connection, in bytes. The memory that a connection reports to the budget
+/// for clients is rounded up to a multiple of this size.
 const IDLE_CONNECTION_BYTES: usize = 4_096;
 
 /// Some client libraries need exactly one master among all nodes. A client requests that by putting
 /// this text into its name; see [`Session::role`].
 const ONE_PRIMARY: &str = "one-primary";
 
-/// Size of a call's result, in bytes, above which the result is briefly exempt from the memory
-/// budget; see [`Session::borrow_for_reply`].
+/// Size of the leader's reply to a forwarded write, in bytes, above which that reply is briefly
+/// exempt from the memory budget for clients; see [`Session::borrow_for_reply`].
 const LARGE_REPLY_BYTES: usize = 256 << 10;
 
 /// The state of one client connection that outlives a single command.
@@ -378,8 +378,9 @@ impl Session {
         self.current.spec = spec;
     }
 
-    /// Returns the client context that the executor needs for the current command: the user, the
-    /// command's ticket in the wait queues, and the keyspace events that are wanted.
+    /// Returns what the executor must know about the client for the current command: the user, the
+    /// command's position among blocked clients (its ticket), and the keyspace events that are
+    /// wanted.
     #[inline]
     pub(crate) fn client_context(&self) -> ClientContext {
         let CurrentCommand { ticket, yields, .. } = self.current;
@@ -396,8 +397,9 @@ impl Session {
         }
     }
 
-    /// Returns a client context that enables keyspace notifications in this mode, if they are on.
-    /// The context has no user and no ticket.
+    /// Returns a context with which commands create the keyspace notifications of the mode
+    /// `notifications`, if any are switched on. Its commands have no user, and wait for no other
+    /// client.
     #[inline]
     pub(crate) fn notifying_context(&self, notifications: NotificationMode) -> ClientContext {
         let classes = self.server.notifier().publisher.classes();
@@ -411,12 +413,15 @@ impl Session {
         }
     }
 
-    /// Returns the ticket of the current command in the leader's wait queues, if it has one.
+    /// Returns the ticket of the current command, if that is a blocking command such as `BLPOP`.
+    /// The ticket identifies the command in the leader's queues of blocked clients.
     pub(crate) fn ticket(&self) -> Option<WaitTicket> {
         self.current.ticket
     }
 
-    /// Returns a new ticket for the leader's wait queues. The leader assigns its rank.
+    /// Returns a new ticket, which identifies a blocked command or a `MOVE` at the leader. The
+    /// leader later gives a blocked command's ticket its rank, the position in the order of
+    /// arrival.
     pub(crate) fn new_ticket(&self) -> WaitTicket {
         WaitTicket {
             rank: None,
@@ -425,14 +430,16 @@ impl Session {
         }
     }
 
-    /// Gives the current command, which may block, a ticket for the leader's wait queues.
+    /// Gives the current command, which may block, a ticket that identifies it in the leader's
+    /// queues of blocked clients.
     pub(crate) fn issue_ticket(&mut self) {
         debug_assert!(self.current.ticket.is_none(), "a command has only one ticket");
         self.current.ticket = Some(self.new_ticket());
     }
 
-    /// Adds the keys that a command has looked up to the statistics, and stores the rank that the
-    /// leader has given the command's ticket.
+    /// Counts the keys that a command has found and missed, for `INFO`. If the leader has queued
+    /// the command as blocked, also stores the command's rank, its position in the order of
+    /// arrival.
     #[inline]
     pub(crate) fn record_lookups_and_rank(&mut self, side_effects: &SideEffects) {
         self.meter.record_lookups(side_effects);
@@ -443,12 +450,14 @@ impl Session {
         }
     }
 
-    /// Lets the current command overtake blocked clients. It still waits for a running `MOVE`.
+    /// Lets the current command take elements for which blocked clients are waiting. It still waits
+    /// for a `MOVE` that has locked one of its keys.
     pub(crate) fn overtake_waiters(&mut self) {
         self.current.yields = YieldPolicy::ToMoves;
     }
 
-    /// Clears the state that the current command has acquired while it waited.
+    /// Ends the current command's wait: forgets its ticket, and undoes
+    /// [`Session::overtake_waiters`].
     pub(crate) fn end_wait(&mut self) {
         self.current.ticket = None;
         self.current.yields = YieldPolicy::ToAll;
@@ -507,7 +516,8 @@ impl Session {
         if self.selection.table.is_writable() { Ok(()) } else { Err(Failure::Loading) }
     }
 
-    /// Fails if the selected table is typed, because its bytes mean nothing to Redis clients.
+    /// Fails if the selected table is *typed*: it stores the serialized values of a Rust
+    /// application, which mean nothing to Redis clients.
     #[inline]
     pub(crate) fn check_not_typed(&self) -> CommandResult {
         if self.selection.table.is_typed() { Err(typed()) } else { Ok(()) }
@@ -543,45 +553,49 @@ impl Session {
         passed.map_err(|error| self.server.failure_of(error))
     }
 
-    /// Discards the cached read barrier. Call this whenever new input may have arrived.
+    /// Discards the cached [`ReadBarrier`], so that the next read of a strict table waits for a new
+    /// one. Call this whenever new input may have arrived.
     #[inline]
     pub(crate) fn expire_barrier(&mut self) {
         self.barrier.expire();
     }
 
-    /// Returns the result of a barrier that covers the current command in the selected table, or
-    /// `None` if the command needs a new one.
+    /// Returns the result of the cached [`ReadBarrier`] for the selected table, or `None` if the
+    /// current command has to wait for a new barrier.
     pub(crate) fn barrier_result(&self) -> Option<Result<(), WriteError>> {
         self.barrier.result(&self.selection.table)
     }
 
     // Provisional database numbers; see the module's overview.
 
-    /// Marks `number` as provisional if `table`, which the connection has got for it, is a
-    /// placeholder.
+    /// Records that the connection has got `table` for the database `number`. If that is an
+    /// unwritten default table such as `db4`, the number may still be given to another table. It is
+    /// then marked as *provisional*, so that later commands check it again.
     pub(crate) fn note_opened(&mut self, table: &RawTable, number: u8) {
         if is_placeholder(table, number) {
             self.selection.mark_provisional(number);
         }
     }
 
-    /// Returns true if any database number of this connection is provisional.
+    /// Returns true if any database number that this connection has opened is *provisional*, and so
+    /// may still be given to another table. See the module's overview.
     #[inline]
     pub(crate) fn has_provisional_numbers(&self) -> bool {
         self.selection.provisional != 0
     }
 
-    /// Returns the selected number, if it is provisional.
+    /// Returns the selected database number, if it may still be given to another table.
     fn provisional_number(&self) -> Option<u8> {
         self.selection.number.filter(|number| self.selection.is_provisional(*number))
     }
 
-    /// Returns true if the selected number is provisional, and now means another table.
+    /// Returns true if the client has selected an unwritten default table such as `db4` by its
+    /// number, and that number has been given to another table since.
     pub(crate) fn has_moved(&self) -> bool {
         self.provisional_number().is_some_and(|number| {
             let name = self.server.table_name(number);
-            // A strict placeholder is dropped before its number is reassigned. So if it was dropped
-            // without ever being written, the number counts as moved already.
+            // If the default table is strict, it is dropped before its number is reassigned. So if
+            // it was dropped without ever being written, the number counts as reassigned already.
             let was_released = self.selection.table.backend().has_logged_catalog()
                 && self.selection.table.is_dropped();
             name != self.selection.table.name()
@@ -590,7 +604,7 @@ impl Session {
     }
 
     /// Returns true if [`Session::follow_number`] must run before `command`, because the selected
-    /// number is provisional and its table may have changed.
+    /// database number may have been given to another table.
     #[cold]
     pub(crate) fn must_follow(&self, command: &Spec) -> bool {
         let Some(number) = self.provisional_number() else { return false };
@@ -603,8 +617,9 @@ impl Session {
             || uses_table && self.server.is_number_uncertain(&self.selection.table, number)
     }
 
-    /// Selects the provisional number again, which may give another table now. If the connection
-    /// has state in the old table, it cannot move, and is marked for closing.
+    /// Selects the current database number again, because it may have been given to another table.
+    /// If the connection has state in the old table, such as a transaction or watched keys, it
+    /// cannot switch tables, and is marked for closing.
     pub(crate) async fn follow_number(&mut self) -> CommandResult {
         let Some(number) = self.provisional_number() else { return Ok(()) };
         let old = self.selection.table.clone();
@@ -614,8 +629,8 @@ impl Session {
                 sleep(TABLE_POLL_INTERVAL).await;
             }
         };
-        // If the placeholder was dropped, wait until another table has got its number. Otherwise
-        // this connection would recreate the placeholder at once.
+        // If the default table, such as `db4`, was dropped, wait until another table has got its
+        // number. Otherwise this connection would recreate the default table at once.
         let _ = timeout(HANDOVER_TIMEOUT, given).await;
         let table = self.server.select_number(number).await?;
         if table.name() == old.name() && !old.is_dropped() {
@@ -632,12 +647,13 @@ impl Session {
         Ok(())
     }
 
-    /// Checks the provisional numbers after the connection's writes were acknowledged, and clears
-    /// those that need no further checks.
+    /// Checks that the provisional database numbers still mean their default tables, once the
+    /// connection's writes were acknowledged. A number stops being provisional when its default
+    /// table has been written, or when the connection no longer uses it.
     ///
     /// # Errors
     ///
-    /// If a write to a placeholder has raced with the creation of another table under its number.
+    /// If a default table such as `db4` was written while its number was given to another table.
     /// The replies must not be sent then, because readers of that number will not find the write.
     #[cold]
     pub(crate) fn confirm_numbers(&mut self) -> io::Result<()> {
@@ -673,7 +689,8 @@ impl Session {
         let early = (!users.are_known()).then(|| Some(password.into()));
         let admits =
             |user: &Arc<User>| self.server.admits(user, Some(password), self.client.address);
-        // Read the generation before the user. A change in between only causes another lookup.
+        // Read the users' change counter before the user. If the user changes in between, the old
+        // counter only makes `refresh_user` look the user up again.
         let generation = users.refresh();
         let Some(user) = users.find(&name).filter(admits) else {
             // Reply `LOADING`: the cluster may have this user, and clients do not retry after
@@ -717,15 +734,17 @@ impl Session {
         self.subscriptions.permissions = is_restricted.then(permissions);
     }
 
-    /// Applies any change of the connection's user, and rechecks an early login. Returns false if
-    /// the connection must close, for example because the user was deleted or has lost a subscribed
-    /// channel.
+    /// Applies any change of the connection's user. If the client logged in before this node knew
+    /// the cluster's users (an *early* login), checks its password again. Returns false if the
+    /// connection must close, for example because the user was deleted or may no longer use a
+    /// subscribed channel.
     pub(crate) fn refresh_user(&mut self) -> bool {
         let users = self.server.users();
         let early = self.login.early.clone();
         self.login.early.take_if(|_| users.are_known());
-        // An early login may have permissions that the cluster has revoked, so reload the users now
-        // instead of waiting for the periodic refresh.
+        // The client logged in before this node knew the cluster's users, and may have permissions
+        // that the cluster has revoked. So reload the users now, instead of waiting for the
+        // periodic refresh.
         let generation = if early.is_some() { users.refresh() } else { users.generation() };
         if generation == self.login.generation && early.is_none() {
             return true;
@@ -739,14 +758,14 @@ impl Session {
             self.login.is_authenticated =
                 self.server.admits(&user, password.as_deref(), self.client.address);
         }
-        // During an early login the user had its id from the ACL file. The cluster may have given
-        // that user another id.
+        // If the client logged in before this node knew the cluster's users, the user had its id
+        // from the ACL file. The cluster may have given that user another id.
         self.login.number = user_number(&self.login.name, user.id);
         self.login.user = user;
         self.login.is_unrestricted = self.login.needs_no_checks();
         self.note_user();
-        // An early login has turned out to be wrong. Subscriptions and tracking would keep sending
-        // it data.
+        // The cluster's users do not accept the login that this node had accepted. Close the
+        // connection, because subscriptions and tracking would keep sending it data.
         if !self.login.is_authenticated
             && (self.subscriptions.is_subscribed() || self.tracking.is_some())
         {
@@ -791,9 +810,11 @@ impl Session {
         })
     }
 
-    /// Returns true if an early login may run this command on a strict table. That is safe if the
-    /// table has its majority, and neither this node nor a linked one has ever stored a change of
-    /// the users.
+    /// Returns true if a client may run this command although the node is still joining, and has
+    /// checked the client's login only against its own configuration. That is allowed only in a
+    /// strict table that has its majority, and not for administrative commands. It also requires
+    /// that neither this node nor a linked one has ever changed a user, so that the configuration
+    /// is still valid.
     fn is_served_early(&self, spec: &Spec) -> bool {
         self.selection.table.backend().needs_majority()
             && !spec.has(ADMIN)
@@ -823,7 +844,7 @@ impl Session {
         })
     }
 
-    /// Returns the user's permissions on stored records.
+    /// Returns the user's ACL permissions, in the form that checks single records of any table.
     pub(crate) fn record_permissions(&self) -> RecordPermissions<'_> {
         RecordPermissions {
             user: &self.login.user,
@@ -934,7 +955,8 @@ impl Session {
         self.writes.record_write_to_selected(&self.selection.table, receipt);
     }
 
-    /// Queues the messages that the current script has published, until its write is acknowledged.
+    /// Queues the messages that the current script has sent with `PUBLISH`. They are published only
+    /// once the script's write is acknowledged.
     pub(crate) fn queue_script_messages(&mut self, side_effects: &mut SideEffects) {
         self.outbox.extend(side_effects.messages.drain(..), self.writes.index_of_current());
     }
@@ -957,8 +979,8 @@ impl Session {
         }
     }
 
-    /// Publishes the messages that scripts have left in the outbox. Their writes must be
-    /// acknowledged.
+    /// Publishes the queued messages that scripts have sent with `PUBLISH`. The caller must have
+    /// waited until the scripts' writes are acknowledged.
     pub(crate) async fn flush_outbox(&mut self) {
         self.meter.restart();
         while let Some(message) = self.outbox.take() {
@@ -1050,8 +1072,9 @@ impl Session {
         }
     }
 
-    /// Ends a command of a tracking client, whose reply begins at `start`. Writes the invalidations
-    /// of all writes that the command may have seen, and returns the new position of the reply.
+    /// Ends a command of a client with `CLIENT TRACKING`, whose reply begins at `start`. Writes the
+    /// invalidations of all writes that the command may have seen: those of the command's own keys
+    /// after the reply, and the others before it. Returns the new position of the reply.
     pub(crate) fn write_invalidations_around(
         &mut self,
         start: usize,
@@ -1071,8 +1094,9 @@ impl Session {
         }
     }
 
-    /// Inserts the invalidations of all finished writes at `start`, before the replies to writes
-    /// that have no invalidations of their own.
+    /// Inserts the pending cache invalidations into `reply` at the offset `start`. The replies from
+    /// there on belong to writes of keys that the client has not cached, which ran without sending
+    /// invalidations in between (see `dispatch::run_tracked`).
     pub(crate) fn write_invalidations_before(&mut self, start: usize, reply: &mut ReplyBuffer) {
         self.selection.table.wait_for_current_write();
         self.server.notifier().catch_up_all();
@@ -1085,8 +1109,8 @@ impl Session {
 
     // The connection's share of memory and processor time.
 
-    /// Charges `bytes` of temporary memory to the current command, until the command ends. Of
-    /// several calls, the largest counts.
+    /// Counts `bytes` of temporary memory against the node's budget for clients, until the current
+    /// command ends. If a command calls this several times, only the largest value counts.
     ///
     /// # Errors
     ///
@@ -1097,8 +1121,8 @@ impl Session {
         self.charge_buffers(self.memory.buffer_bytes)
     }
 
-    /// Charges the connection's total memory, given the size of its buffers. Fails as
-    /// [`Session::charge_memory`] does.
+    /// Reports the connection's total memory to the node's budget for clients, given the size of
+    /// its buffers. Fails as [`Session::charge_memory`] does.
     #[inline]
     pub(crate) fn charge_buffers(&mut self, buffer_bytes: usize) -> CommandResult {
         // A vector may have twice the capacity that it uses.
@@ -1139,7 +1163,8 @@ impl Session {
         self.memory.loan_due
     }
 
-    /// Lets other connections run if this one has used up its turn.
+    /// Lets other connections run if this one has used up its turn, a time slice of about a
+    /// millisecond.
     pub(crate) async fn yield_turn(&mut self) {
         if self.meter.is_turn_over() {
             Box::pin(self.server.clients().scheduler().yield_turn()).await;
@@ -1213,10 +1238,10 @@ pub(crate) struct Login {
     ///
     /// Invariant: it is true only if `is_authenticated` is true and `early` is `None`.
     is_unrestricted: bool,
-    /// The generation of the cluster's users at which `user` was looked up.
+    /// The value of the users' change counter, `Users::generation`, when `user` was looked up.
     generation: u64,
-    /// `Some` for an early login, with the password that the client gave, if any. The password is
-    /// checked again once the cluster's users are known.
+    /// `Some` if the client logged in before this node knew the cluster's users. It contains the
+    /// password that the client gave, if any, which is checked again once those users are known.
     early: Option<Option<Box<[u8]>>>,
 }
 
@@ -1277,8 +1302,9 @@ struct Selection {
     table_number: u64,
     /// For each [`RiskyUse`], the second in which it was last reported for `table`, or 0.
     reported: [u64; 2],
-    /// One bit for each provisional database number; see the module's overview. The bits outlive a
-    /// `SELECT`, because writes to the earlier table may still be pending.
+    /// One bit for each *provisional* database number, which may still be given to another table;
+    /// see the module's overview. The bits outlive a `SELECT`, because writes to the earlier table
+    /// may still be pending.
     ///
     /// Invariant: bit 0 is clear, because database 0 is never given to another table.
     provisional: u16,
@@ -1350,7 +1376,8 @@ struct MemoryCharge {
     command_bytes: usize,
     /// The total of the last report.
     reported_bytes: usize,
-    /// The end of the current loan; see [`Session::borrow_for_reply`].
+    /// The time until which a large reply is exempt from the budget, if there is such an exemption;
+    /// see [`Session::borrow_for_reply`].
     loan_due: Option<Instant>,
 }
 
@@ -1424,9 +1451,10 @@ impl ReplyMode {
 
 /// The latest read barrier of a connection, while it is still valid.
 ///
-/// A read of this node's copy of a strict table is linearizable if a barrier began after the
-/// command had arrived; see rule "Strict tables". So one barrier covers all commands that are in
-/// the read buffer, and a pipeline of 100 `GET`s costs one round trip.
+/// A *read barrier* waits until this node has every acknowledged write of a strict table. A read of
+/// this node's copy is linearizable if such a barrier began after the command had arrived; see
+/// rule "Strict tables". So one barrier covers all commands that are in the read buffer, and a
+/// pipeline of 100 `GET`s costs one round trip.
 ///
 /// Invariant: the connection calls [`ReadBarrier::expire`] before it executes input that arrived
 /// after the barrier began.
@@ -1440,7 +1468,8 @@ impl ReadBarrier {
         self.0 = None;
     }
 
-    /// Returns the result of the barrier that covers the current command in `table`.
+    /// Returns the result of the cached barrier, if that barrier was for `table` and is still
+    /// valid.
     pub(crate) fn result(&self, table: &RawTable) -> Option<Result<(), WriteError>> {
         let (known, reloads, result) = self.0.as_deref()?;
         // Another table may have the name of a dropped one.
@@ -1464,7 +1493,8 @@ impl ReadBarrier {
 }
 
 /// The table of a read barrier, the table's count of [reloads](RawTable::reloads) at the end of the
-/// barrier, and the barrier's result. A later reload of the table invalidates the barrier.
+/// barrier, and the barrier's result. A reload replaces this node's copy, for example with a Raft
+/// snapshot. The copy is incomplete meanwhile, so a later reload invalidates the barrier.
 type BarrierResult = (RawTable, u64, Result<(), WriteError>);
 
 #[cfg(test)]

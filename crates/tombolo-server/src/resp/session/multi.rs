@@ -3,7 +3,8 @@
 //! A Tombolo transaction covers one table, but a client may queue `SELECT`. So [`MultiQueue`] sorts
 //! the data commands into *parts* as they arrive. For example, `SET a 1`, `PUBLISH c m`,
 //! `SELECT 1`, `SET b 2` gives a first part with `SET a 1`, and a later part with `SET b 2`.
-//! `PUBLISH` and `SELECT` belong to no part. `dispatch::exec` runs each part as one call.
+//! `PUBLISH` and `SELECT` belong to no part. `dispatch::exec` runs each part as one Tombolo
+//! transaction.
 
 use std::collections::HashSet;
 use std::mem::swap;
@@ -26,7 +27,9 @@ const WATCHED_KEY_OVERHEAD: usize = 384;
 /// Memory of a [`KeyWatch`] beside its keys, in bytes.
 pub(crate) const KEY_WATCH_OVERHEAD: usize = 2_048;
 
-/// The commands that were queued since `MULTI`. Each later part is stored as a nested `MultiQueue`.
+/// The commands that were queued since `MULTI`. The data commands are sorted into *parts*, each of
+/// which runs as one transaction on one table. The first part is in the fields of this struct, and
+/// each later part is a nested `MultiQueue`.
 ///
 /// Invariant: `data_commands` has exactly the commands that `order` marks as `First`, in the same
 /// order.
@@ -43,9 +46,9 @@ pub(crate) struct MultiQueue {
     /// The later parts: data commands of other tables, and those behind a command that uses several
     /// tables, such as `MOVE`. Each part is a transaction of its own.
     pub(crate) later: Vec<MultiQueue>,
-    /// The index in `later` of the first part that further commands may join. A command that uses
-    /// several tables, such as `MOVE`, sets it, so that no later command runs before that command.
-    /// `None` while commands may still join the first part.
+    /// Queued commands may only be added to the parts in `later` from this index on. A command that
+    /// uses several tables, such as `MOVE`, sets the index, so that no command behind it ends up in
+    /// a part that runs before it. `None` while commands may still be added to any part.
     pub(crate) open_from: Option<usize>,
     /// The script texts in the queued commands. They are stored before `EXEC` runs, because a later
     /// `EVALSHA` may name them.
@@ -54,7 +57,7 @@ pub(crate) struct MultiQueue {
     pub(crate) bytes: usize,
     /// True if the first part may write.
     pub(crate) writes: bool,
-    /// True if the first part is known to need a long run.
+    /// True if the first part is known to need a long run, on a thread of its own.
     pub(crate) is_long: bool,
     /// True if a command was refused, so that EXEC has to fail.
     pub(crate) has_error: bool,
@@ -118,9 +121,9 @@ impl MultiQueue {
         parts.filter_map(|part| Some(&part.target.as_ref()?.table))
     }
 
-    /// If a later part writes to a watched table, makes it the first part, because only that one is
-    /// checked against the watches. Returns false if several parts write to watched tables, or if
-    /// the part must stay behind a command such as `MOVE`.
+    /// Reorders the parts so that the one which writes to a table with watched keys runs first.
+    /// Only the first part is checked against `WATCH`. Returns false if that is impossible: several
+    /// parts write to such tables, or the part must stay behind a command such as `MOVE`.
     pub(crate) fn put_first(&mut self, is_watched: impl Fn(&RawTable) -> bool) -> bool {
         let is_guarded = |part: &MultiQueue| {
             part.writes && part.target.as_ref().is_some_and(|it| is_watched(&it.table))

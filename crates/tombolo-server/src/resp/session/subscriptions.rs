@@ -72,7 +72,8 @@ impl SubscriptionKind {
     }
 }
 
-/// The subscriptions whose confirmations wait in the reply buffer until other nodes know them.
+/// New subscriptions that the other nodes may not know yet. Their *confirmations*, the replies to
+/// `SUBSCRIBE`, wait in the reply buffer until the other nodes do.
 ///
 /// Invariant: from `withheld_from` on, the buffer has no message of a confirmed subscription. So
 /// new messages of confirmed subscriptions can be sent ahead of that part of the buffer, without
@@ -106,8 +107,9 @@ pub(crate) struct Subscriptions {
 
     shards: usize,
     unconfirmed: Option<Box<PendingConfirmations>>,
-    /// The client's user, if it is restricted. Conflict events name keys, and are filtered by its
-    /// permissions.
+    /// The client's user, if it lacks some ACL permissions. The messages of
+    /// `__tombolo__:conflict:…` name keys, and the client gets only those whose keys the user may
+    /// read.
     pub(super) permissions: Option<Box<(Arc<ServerState>, Arc<User>)>>,
 }
 
@@ -205,8 +207,8 @@ impl Subscriptions {
         })
     }
 
-    /// Withholds the entire reply of an `EXEC`, which begins at `start`, if it contains
-    /// confirmations.
+    /// Call this while `EXEC` runs. If it has added a subscription that other nodes may not know
+    /// yet, its entire reply, which begins at `start`, waits until they do.
     pub(crate) fn withhold_from(&mut self, start: usize) {
         if let Some(unconfirmed) = &mut self.unconfirmed {
             unconfirmed.withheld_from = start;
@@ -253,9 +255,9 @@ impl Subscriptions {
         Poll::Ready(Ok(()))
     }
 
-    /// Writes all messages that have arrived into the reply of the current command. While
-    /// confirmations are waiting, the messages of confirmed subscriptions are queued ahead of those
-    /// instead.
+    /// Writes all messages that have arrived into the reply of the current command. If replies to
+    /// `SUBSCRIBE` are waiting for other nodes, the messages of older subscriptions go to
+    /// [`PendingConfirmations::ahead`] instead, so that they need not wait too.
     pub(crate) fn write_all(&mut self, reply: &mut ReplyBuffer) {
         let Some(subscriber) = &mut self.subscriber else { return };
         while let Some(message) = subscriber.try_next() {

@@ -9,8 +9,8 @@
 //!
 //! With `NOLOOP`, a client wants no invalidations for its own writes. The table's change feed does
 //! not say which client made a change. So the invalidations of the keys that a command may write
-//! are deferred while it runs, and `end_command` compares each key's last write with the command's
-//! receipt.
+//! are deferred while it runs, and `end_command` compares each key's last write with the *receipt*,
+//! the id, of the command's own write.
 
 use std::sync::Arc;
 
@@ -76,7 +76,8 @@ impl Tracking {
         }));
     }
 
-    /// Returns the memory of the prefixes in bytes, here and in the list of all broadcast clients.
+    /// Returns the memory of the client's `BCAST` prefixes, in bytes. They are stored twice: here,
+    /// and in the server's list of broadcast clients.
     pub(crate) fn memory_bytes(&self) -> usize {
         2 * self
             .options
@@ -86,7 +87,7 @@ impl Tracking {
             .sum::<usize>()
     }
 
-    /// Follows the table that the connection has selected.
+    /// Switches tracking to the table that the connection has just selected.
     pub(super) fn follow(&mut self, table: &RawTable) {
         self.end_command(None);
         self.followed = self.notifier.follow(table);
@@ -140,8 +141,9 @@ impl Tracking {
         }
     }
 
-    /// Registers a key that a script has already read. `has_changed` is called after that, so that
-    /// no change is missed. If it returns true, the client gets an invalidation at once.
+    /// Registers a key that a script has already read. `has_changed` must say whether the key has
+    /// changed since that read. It is called after the registration, so that no change is missed.
+    /// If it returns true, the client gets an invalidation at once.
     pub(crate) fn track_script_read(&mut self, key: &[u8], has_changed: impl FnOnce() -> bool) {
         self.command.keys.insert(key.into());
         self.track_reads([key].into_iter());
@@ -167,8 +169,9 @@ impl Tracking {
         self.writing = Some(PendingOwnWrite { keys, is_script });
     }
 
-    /// Ends an attempt of a command, and sends the deferred invalidations that other clients'
-    /// writes have caused. `written` is the command's last write, if it has made any.
+    /// Ends an attempt of a command. For a `NOLOOP` client, [`Tracking::begin_command`] has held
+    /// back the invalidations of the command's keys. This sends those that other clients' writes
+    /// have caused. `written` is the command's last write, if it has made any.
     pub(crate) fn end_command(&mut self, written: Option<Receipt>) {
         let Some(PendingOwnWrite { keys, is_script }) = self.writing.take() else { return };
         let FollowedTable { table, readers, .. } = &*self.followed;

@@ -38,7 +38,7 @@ pub(crate) struct WriteTracker {
     latest: Vec<LatestWrite>,
     /// Index in `latest` of the connection's last write.
     last: Option<usize>,
-    /// Index in `latest` of the local writes to the selected table, as a cache.
+    /// A cached index into `latest`: that of the entry for local writes to the selected table.
     selected: Option<usize>,
     /// The writes whose replies are withheld, in the order of their commands.
     pending: Vec<PendingWrite>,
@@ -70,8 +70,9 @@ impl WriteTracker {
         self.selected = None;
     }
 
-    /// Records a write whose acknowledgements were already awaited. `receipt` is `None` if nothing
-    /// was written.
+    /// Records a write whose acknowledgements were already awaited, such as a forwarded one. Its
+    /// reply need not wait, but `WAIT` may still refer to it. `receipt` is `None` if nothing was
+    /// written.
     pub(crate) fn record_settled_write(&mut self, table: &RawTable, receipt: Option<Receipt>) {
         if let Some(receipt) = receipt {
             let slot = self.slot(table, receipt, true);
