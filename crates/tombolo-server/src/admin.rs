@@ -27,7 +27,7 @@ pub(crate) const MAX_LIST_LIMIT: usize = 100_000;
 /// Maximum total size of the keys and values in one list of conflicts, in bytes. The first entry is
 /// listed even if it is larger.
 const MAX_LIST_BYTES: usize = 16 << 20;
-/// Number of unresolved keys that are copied each time a table's lock is taken.
+/// Number of keys with an unresolved conflict that are copied each time a table's lock is taken.
 const KEYS_PER_LOCK: usize = 1_024;
 
 /// The error of an administrative operation. Nothing was changed, unless the variant says
@@ -256,8 +256,8 @@ pub(crate) async fn drop(node: &Node, name: &str) -> Result<(), AdminFailure> {
         Ok(table) => node.admin().drop_table(table.name()).await?,
         Err(missing) if numbers.is_empty() => return Err(missing),
         // The table is gone, but still has database numbers, because a crash has interrupted an
-        // earlier drop. Release the numbers, unless they may belong to a strict table that this
-        // node does not know yet.
+        // earlier drop. Go on to release the numbers. But fail if the table may only seem to be
+        // gone, because it is a strict table that this node does not know yet.
         Err(_) => numbers.into_iter().try_for_each(|number| check_not_strict(node, number))?,
     }
     // Release the database numbers last, so that a table keeps them if the drop is refused.
@@ -281,11 +281,12 @@ pub(crate) async fn remove(node: &Node, name: &str) -> Result<(), AdminFailure> 
     )))
 }
 
-/// Lists the newest conflicts of the tables: at most `limit` entries and as many unresolved keys.
+/// Lists the newest conflicts of the tables: at most `limit` entries of their conflict logs, and at
+/// most `limit` keys whose conflict is still unresolved.
 ///
-/// A restricted user gets only the conflicts of keys that the user may read, and the counts in the
-/// result cover only those. The filter comes before the limit, so that the conflicts of other keys
-/// cannot crowd out the user's own.
+/// A user with limited ACL permissions gets only the conflicts of keys that the user may read, and
+/// the counts in the result cover only those. The filter comes before the limit, so that the
+/// conflicts of other keys cannot crowd out the user's own.
 pub(crate) async fn conflicts(
     tables: &[RawTable],
     limit: usize,
@@ -332,8 +333,8 @@ pub(crate) async fn conflicts(
     ConflictsView { conflicts, unresolved, conflict_logs, conflicts_left_out, unresolved_left_out }
 }
 
-/// Returns the first `limit` unresolved keys that the user may read, and the count of all such
-/// keys.
+/// Returns the first `limit` keys with an unresolved conflict that the user may read, and the count
+/// of all such keys.
 async fn readable_unresolved_keys(
     table: &RawTable,
     limit: usize,

@@ -74,10 +74,12 @@ struct DisplayBudget {
 }
 
 impl DisplayBudget {
-    /// Bytes that are charged for each element or field besides its text, which may be empty.
+    /// Bytes that each element or field takes from the budget besides its text, so that empty texts
+    /// count too.
     const ITEM: usize = 8;
 
-    /// Returns true if another element or field fits, and charges it.
+    /// Returns true if any budget is left for another element or field, and subtracts
+    /// [`DisplayBudget::ITEM`] for it.
     fn admits(&self) -> bool {
         let left = self.left.replace(self.left.get().saturating_sub(DisplayBudget::ITEM));
         self.is_complete.set(self.is_complete.get() && left > 0);
@@ -94,7 +96,8 @@ impl DisplayBudget {
     }
 }
 
-/// Returns the names and values of an entry, alternating: a name may occur twice.
+/// Returns the fields of a stream entry as a flat array of alternating names and values. A JSON
+/// object would not do, because a name may occur twice.
 pub(crate) fn fields_of(entry: StreamEntry<'_>) -> Value {
     entry.fields().map(text).collect()
 }

@@ -29,7 +29,8 @@ pub(crate) const SETTINGS: &str = "tombolo:settings";
 /// The internal table of the users and their ACL permissions.
 pub(crate) const USERS: &str = "tombolo:users";
 
-/// Returns the name of a number's default table.
+/// Returns the name of a number's *default table*, which `SELECT` uses unless another table has
+/// been given that number: `default` for 0, and `db7` for 7.
 pub(crate) fn default_name(database: u8) -> String {
     if database == 0 { DEFAULT_TABLE.to_owned() } else { format!("db{database}") }
 }
@@ -137,7 +138,8 @@ pub(crate) fn recorded(node: &Node, database: u8) -> Option<String> {
     given.filter(|name| !name.starts_with(INTERNAL_TABLE_PREFIX))
 }
 
-/// Returns a risk for each default table that has keys, although another table has its number.
+/// Returns a warning for `tombolo check` for each default table, such as `db4`, that has keys
+/// although another table has its number.
 ///
 /// For example, node A creates `rooms` with the number 4, while a client writes to database 4 on
 /// the other side of a partition. After the heal, that write is in `db4`, and `SELECT 4` gives

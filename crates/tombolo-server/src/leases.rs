@@ -5,8 +5,8 @@
 //! same revocation ends the leases of a deleted user.
 //!
 //! A table can have a million leases, so all work is done in short steps, between which other
-//! clients are served. Leases store a number for their user, so callers pass the users' names by
-//! these numbers.
+//! clients are served. A lease identifies its user by a number, not by name. So callers pass a map
+//! from these numbers to the users' names.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub struct LeaseView {
     pub term_ms: u64,
     /// Milliseconds until the lease times out. 0 if it has.
     pub ttl_ms: u64,
-    /// Number of values that the node stores for the lease.
+    /// Number of records on this node that belong to the lease.
     pub records: usize,
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct LeaseListOptions<'a> {
     pub(crate) limit: Option<usize>,
 }
 
-/// Looks up a table that can have leases.
+/// Looks up a table, and fails unless it supports client leases, which needs `owner_down=hide`.
 pub(crate) fn table(node: &Node, name: &str) -> Result<RawTable, AdminFailure> {
     let table = admin::synced_table(node, name)?;
     if takes_leases(&table) {

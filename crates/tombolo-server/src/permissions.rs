@@ -57,8 +57,9 @@ impl RecordPermissions<'_> {
         self.user.has_all_keys(table, &|number| databases::table_name(self.node, number))
     }
 
-    /// Returns true if the user may read the entire key `name`. `of` is its type, or `None` for a
-    /// string.
+    /// Returns true if the user may read the entire key `name`. `of` is the key's collection type,
+    /// or `None` for a string. The type decides which command is checked, such as `HGETALL` or
+    /// `GET`.
     pub(crate) fn may_read(
         self,
         table: &RawTable,
@@ -82,7 +83,9 @@ impl RecordPermissions<'_> {
         self.may_read(table, &key_name_of(table, record), type_of(subject_of(table, record)))
     }
 
-    /// Removes the records that the user may not read from the previews of merges.
+    /// Removes the keys that the user may not read from the status of `tables`. The status names
+    /// keys in its *previews*, which show what a pending merge would add, delete or put in
+    /// conflict.
     pub(crate) fn redact_previews(self, tables: &mut [TableStatus]) {
         for status in tables.iter_mut().filter(|status| !status.pending_merges.is_empty()) {
             let table = self.node.raw_table(&status.name);
@@ -118,8 +121,9 @@ pub(crate) fn key_name_of<'k>(table: &RawTable, record: &'k [u8]) -> Cow<'k, [u8
     }
 }
 
-/// Returns the text of a key that ACL and search patterns are matched against. In a typed table
-/// that is the key's JSON, without the quotes if it is a string.
+/// Returns the text of a key that ACL and search patterns are matched against. A *typed* table
+/// stores the serialized keys of a Rust application. There the text is the key's JSON, without the
+/// quotes if it is a string.
 pub(crate) fn name_of<'k>(table: &RawTable, key: &'k [u8]) -> Cow<'k, [u8]> {
     if !table.is_typed() {
         return key.into();

@@ -142,8 +142,8 @@ fn at_once<T>(poll: impl FnOnce(&mut Context<'_>) -> Poll<io::Result<T>>) -> io:
 /// Estimates how long accepted connections have waited in the kernel's backlog.
 ///
 /// After the process was suspended, the backlog may have thousands of connections. The last is
-/// accepted much later than the first, but its commands may be just as old. So they must wait until
-/// the node has caught up too; see `Connection::may_be_stale`.
+/// accepted much later than the first, but its commands may be just as old. So its commands too
+/// must wait until the node has caught up with its peers; see `Connection::may_be_stale`.
 #[derive(Default)]
 pub(crate) struct AcceptBacklog {
     /// The monotonic time since which the backlog has not been empty.

@@ -9,7 +9,8 @@
 //! and only then commits the table with its number. A number that is set aside for strict tables on
 //! all nodes needs no reservation.
 //!
-//! A restore can bring numbers that the log lacks or contradicts. [`reconcile`] repairs both.
+//! Restoring a backup writes to the internal table of numbers. That can leave a strict table with a
+//! number that the log lacks, or a record that the log contradicts. [`reconcile`] repairs both.
 
 use tombolo_node::{Kind, Node, RawTable, Reservation, TableBackend, TableConfig, WriteError};
 use tombolo_redis::DATABASES;
@@ -73,8 +74,8 @@ pub(crate) async fn reserve(
 ) -> Result<Reservation, AdminFailure> {
     check_free(node, number, name)?;
     let reservation = node.admin().reserve(number).await?;
-    // Check again: only now has this node received everything that the others have done with the
-    // number.
+    // Check again, because another node may have used the number. The reservation has made sure
+    // that this node now knows of any such use.
     check_free(node, number, name).map(|()| reservation)
 }
 
@@ -121,8 +122,8 @@ pub(crate) fn check_name(
     check_not_strict(node, number)
 }
 
-/// Fails if `number` belongs to another table than `name`. The number of a placeholder counts as
-/// free.
+/// Fails if the database `number` belongs to another table than `name`. The number counts as free
+/// if it has only its default table, such as `db4`, and that table was never written.
 pub(crate) fn check_free(node: &Node, number: u8, name: &str) -> Result<(), AdminFailure> {
     let owner = table_name(node, number);
     if owner == name {
@@ -154,8 +155,8 @@ pub(crate) fn unlogged(node: &Node) -> Vec<(u8, RawTable)> {
     tables.filter(|(_, table)| table.backend().has_logged_catalog()).collect()
 }
 
-/// Returns the records in the table of numbers that the Raft log contradicts, as number and table
-/// name.
+/// Returns the entries of the internal table [`NUMBERS`] whose database number the Raft log gives
+/// to another table. Each is the number, with the table name that `NUMBERS` has for it.
 pub(crate) fn overruled(node: &Node) -> impl Iterator<Item = (u8, String)> {
     (0..DATABASES).filter_map(|number| {
         let logged = node.admin().strict_table_of(number)?;
@@ -163,10 +164,11 @@ pub(crate) fn overruled(node: &Node) -> impl Iterator<Item = (u8, String)> {
     })
 }
 
-/// Commits the missing numbers of strict tables to the Raft log, and removes the records that the
-/// log contradicts.
+/// Makes the Raft log and the internal table [`NUMBERS`] agree about the database numbers. Commits
+/// the numbers of strict tables that the log lacks, and removes the records of `NUMBERS` whose
+/// number the log gives to another table.
 ///
-/// `seen` has the contradicted records that the previous call found. A record is removed only when
+/// `seen` has the records of that kind that the previous call found. A record is removed only when
 /// it is found for the second time, so that a running restore has time to report it to the
 /// operator.
 pub(crate) async fn reconcile(node: &Node, seen: &mut Vec<(u8, String)>) {
@@ -182,12 +184,13 @@ pub(crate) async fn reconcile(node: &Node, seen: &mut Vec<(u8, String)>) {
     }
 }
 
-/// Copies the numbers of the strict tables to the table of numbers, so that a backup has them.
+/// Copies the database numbers of the strict tables from the Raft log to the internal table
+/// [`NUMBERS`], so that a backup has them.
 pub(crate) async fn record_numbers(node: &Node) -> Result<(), AdminFailure> {
     node.wait_until_table_known(None).await.map_err(AdminFailure::retry_later)?;
     for number in 0..DATABASES {
-        // Take a read barrier first: a node that is cut off may show a number that has been
-        // reassigned since.
+        // First wait until this node has applied all committed entries of the Raft log. A node that
+        // is cut off may show a number that has been reassigned since.
         if let Some(table) = node.admin().strict_table_of(number).and_then(|it| node.raw_table(&it))
         {
             table

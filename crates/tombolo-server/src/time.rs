@@ -16,7 +16,9 @@ pub(crate) fn moment(millis: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(millis)
 }
 
-/// Returns the cluster time in milliseconds since the Unix epoch.
+/// Returns the *cluster time* in milliseconds since the Unix epoch. That is the wall-clock time
+/// with which expiries are compared. It does not follow a jump of this machine's clock, if other
+/// nodes' clocks are right.
 pub(crate) fn unix_millis() -> u64 {
     millis(cluster_time())
 }

@@ -9,8 +9,9 @@
 //!   waits end soon after their condition holds.
 //! - [`EVENT_STREAM_DURATION`] plus one pause between events is below [`HTTP_MAX_AGE`], so that a
 //!   stream on a new connection ends cleanly instead of being cut off.
-//! - [`MAX_CLAIM_SLEEP`] is below [`MIN_CLAIM_STANDBY_INTERVAL`], so that the first consumer in a
-//!   queue claims an idle entry before the others suspect it of being stuck.
+//! - [`MAX_CLAIM_SLEEP`] is below [`MIN_CLAIM_STANDBY_INTERVAL`], so that of several consumers in
+//!   `XREADGROUP … CLAIM`, the first claims an idle entry before the others suspect that consumer
+//!   of being stuck.
 //!
 //! The end of this file checks these relations at compile time. One limit is derived from a
 //! setting: a script may run for 4/5 of `ack_timeout` (`ServerState::script_time`), so that an
@@ -45,11 +46,12 @@ pub(crate) const TABLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a node checks whether the Raft log has created a strict table.
 pub(crate) const STRICT_CREATE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a connection waits for the new owner of its database number, after the strict
-/// placeholder with that number was dropped.
+/// How long a connection waits until another table has got its database number, after the number's
+/// unwritten strict table, such as `db4`, was dropped to make way for that table.
 pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often the recorded database numbers are compared with those in the Raft log.
+/// How often the database numbers in the internal table of numbers are compared with those in the
+/// Raft log; see `strict_tables::reconcile`.
 pub(crate) const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a node checks whether an internal table, such as that of the users, exists yet.
@@ -59,7 +61,7 @@ pub(crate) const INTERNAL_TABLE_POLL_INTERVAL: Duration = Duration::from_millis(
 /// has been loaded.
 pub(crate) const FUNCTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often new databases are checked for the cluster's `maxmemory-policy`.
+/// How often a node looks for new databases that do not have the cluster's `maxmemory-policy` yet.
 pub(crate) const EVICTION_POLICY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often this node's settings are compared with the state of the cluster.
@@ -92,9 +94,9 @@ pub(crate) const NOT_READING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client has to read the last reply before its connection is closed.
 pub(crate) const CLOSE_LINGER: Duration = Duration::from_secs(1);
 
-/// How long a `SUBSCRIBE` may wait for other nodes before messages of older subscriptions overtake
-/// its confirmation. Healthy nodes reply sooner, so one publisher's messages normally keep their
-/// order across old and new channels.
+/// How long a `SUBSCRIBE` may wait for other nodes before messages of the connection's older
+/// subscriptions are sent ahead of its reply. Healthy nodes respond sooner, so one publisher's
+/// messages normally keep their order across old and new channels.
 pub(crate) const CONFIRMATION_OVERTAKE_DELAY: Duration = Duration::from_millis(20);
 
 /// How long the large reply of a command that has removed elements is exempt from the memory budget
@@ -110,8 +112,9 @@ pub(crate) const WRITE_REPLY_LOAN: Duration = Duration::from_millis(100);
 /// means "for ever" in Redis, becomes this value.
 pub(crate) const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often the notifier checks whether a sync has skipped writes of a table, which is a gap in
-/// the notifications. A skipped write causes no event, so the notifier has to poll.
+/// How often the task for keyspace notifications checks whether a sync has skipped writes. For
+/// example, a peer has set `x` to 1 and then to 2, and the sync brings only 2. Subscribers have
+/// then missed a notification. The skipped write causes no event, so the task has to poll.
 pub(crate) const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 // Blocking commands.
@@ -126,13 +129,15 @@ pub(crate) const MAX_WAITER_BACKOFF: Duration = Duration::from_millis(16);
 /// that is never empty would starve it.
 pub(crate) const MAX_WAIT_BEHIND_WAITERS: Duration = Duration::from_secs(2);
 
-/// Limit for a request to the leader that renews or removes a ticket, or locks a key for `MOVE`.
+/// Limit for a request to the leader that renews or removes a blocked client's place in the wait
+/// queues (its *ticket*), or that locks a key for `MOVE`.
 pub(crate) const TICKET_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Longest sleep of `XREADGROUP … CLAIM` before it reads the cluster time again, which can jump.
 pub(crate) const MAX_CLAIM_SLEEP: Duration = Duration::from_secs(1);
 
-/// Minimum time between two checks for idle entries by a consumer that is not first in its queue.
+/// Of a node's consumers that wait in `XREADGROUP … CLAIM` for one group, only the first checks for
+/// idle entries promptly. This is the minimum time between two checks by each of the others.
 pub(crate) const MIN_CLAIM_STANDBY_INTERVAL: Duration = Duration::from_secs(2);
 
 // Scripts.
@@ -161,8 +166,8 @@ pub(crate) const DELETED_USER_TTL: Duration = Duration::from_secs(90 * 24 * 3_60
 
 // Failover.
 
-/// A node that loses its majority twice within this time is not a candidate for the master until
-/// the same time has passed, unless no other node can replace it.
+/// A node that loses its majority twice within this time is not offered to clients as the master
+/// until the same time has passed, unless no other node can replace it. See `resp::failover`.
 pub(crate) const FLAPPING_WINDOW: Duration = Duration::from_secs(20);
 
 /// Delay between the choice of a new master and its `+switch-master` message. Clients that have
@@ -194,11 +199,11 @@ pub(crate) const EVENT_STREAM_DURATION: Duration = Duration::from_secs(240);
 /// Idle time after which `/api/v1/watch` sends a keep-alive comment.
 pub(crate) const WATCH_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Shortest time between two events of the live status.
+/// Shortest time between two events of `/api/v1/status/live`, the stream that feeds the dashboard.
 pub(crate) const MIN_LIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longest time between two such events. A busy machine computes the status slowly, but that is
-/// when operators need the dashboard most.
+/// Longest time between two events of `/api/v1/status/live`. A busy machine computes the status
+/// slowly, but that is when operators need the dashboard most.
 pub(crate) const MAX_LIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Minimum time between two samples for the charts of the dashboard.

@@ -130,12 +130,14 @@ pub(super) async fn check(
             return refusal.into_response();
         }
     }
-    // Test `are_known` before authenticating. In the other order, the cluster's users could arrive
-    // in between, and a login against the local ACL file would count as verified.
+    // Test whether this node knows the cluster's users before authenticating. In the other order,
+    // those users could arrive in between, and a login that was checked only against the local ACL
+    // file would count as checked against the cluster's users.
     let is_joining = !is_public && !state.users.are_known();
     let identified = (!is_public).then(|| state.identify(&request, peer.ip()));
-    // Mark the connection as idle. Otherwise unauthenticated requests could occupy all connections
-    // and block health probes.
+    // Mark the connection of a public or unauthenticated request as idle, so that it may be closed
+    // in favour of a new one. Otherwise such requests could occupy all connections, and block
+    // health probes.
     if !matches!(identified, Some(Ok(_))) {
         request
             .extensions()
@@ -415,7 +417,8 @@ impl Caller {
         }
     }
 
-    /// Checks that the user may use the route at all.
+    /// Checks that the user may use the route at all, whatever its table and key. `is_joining` is
+    /// true if this node does not know the cluster's users yet.
     fn check_route(&self, is_joining: bool) -> Result<(), ApiError> {
         let (command, is_allowed, works_early) = match self.needs {
             RouteAccess::Nothing | RouteAccess::Login => return Ok(()),

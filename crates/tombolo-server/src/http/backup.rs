@@ -98,8 +98,8 @@ pub(super) async fn restore(
     {
         protect_strict_numbers(&state.node).await?;
     }
-    // Keep the settings: they must match the tables' configurations, which a restore does not
-    // change.
+    // Do not restore the cluster's settings, such as `maxmemory-policy`. They must match the
+    // tables' configurations, which a restore does not change.
     let mut protected = vec![SETTINGS.to_owned()];
     // Keep the users: those of the backup may have been deleted since, or their passwords revoked.
     let users_kept = has_users(state) && table.is_none();
@@ -185,8 +185,8 @@ fn check_listed(only: Option<&str>, tables: &[RestoredTable]) -> Result<(), Admi
     }
 }
 
-/// Gives a table that was restored alone its saved database number. Returns a warning for each
-/// number that the table does not get.
+/// After the restore of a single table, gives that table the database number that it has in the
+/// backup. Returns a warning for each number that the table does not get.
 ///
 /// This follows the rules of `TOMBOLO CREATE … INDEX`, so it takes no number that is in use. A
 /// table that already has a database number keeps that number.
@@ -224,13 +224,16 @@ fn has_keys(table: &RestoredTable) -> bool {
     table.added + table.changed + table.same > 0
 }
 
-/// Keeps an exact restore from deleting database numbers that the backup does not need. Call this
-/// after the last bytes of the backup.
+/// Keeps an *exact* restore, which deletes everything that is not in the backup, from deleting
+/// database numbers that the backup does not need. Call this after the last bytes of the backup.
 ///
-/// Suppose that `codes ttl=5m index=5` was created after the backup. The restore empties that
-/// table. If it also deleted the number, the next client would create `db5`, whose keys never
-/// expire. So a table that the backup lacks, or that the configuration lists with its number, loses
-/// the number only if the backup has keys in that database.
+/// Suppose that the table `codes` was created after the backup, as database 5 with a TTL of five
+/// minutes. The restore empties that table. If it also deleted the number, the next client would
+/// create `db5`, whose keys never expire.
+///
+/// So a table keeps its number if the backup lacks the table, or if the setting `tables`
+/// (`declared`) lists it with that number. The exception is a backup with keys in the number's
+/// default table, here `db5`.
 fn protect_numbers(node: &Node, declared: &[TableSpec], restore: &mut Restore) {
     for number in 1..DATABASES {
         let owner = table_name(node, number);

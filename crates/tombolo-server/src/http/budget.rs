@@ -7,8 +7,8 @@
 //!
 //! Each connection has a [`ConnectionBudget`], and each use of memory is a [`MemoryShare`] of it,
 //! which is released when it is dropped. [`charge_response`] charges every response until it is
-//! sent. A view of keys and values is charged before it is built, so its constructor takes a share,
-//! and fails with [`OverBudget`].
+//! sent. A response that shows keys and values is charged even before it is built. So the
+//! constructors in `view` take a share, and fail with [`OverBudget`] if it cannot grow.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -30,8 +30,8 @@ pub(super) const BUFFER: usize = 64 * 1024;
 /// base64, first into the view and then into the growing JSON output.
 const COPIES_PER_TEXT: usize = 8;
 
-/// Size of a share, in bytes, above which its work runs in `block_in_place`, so that it does not
-/// delay other clients.
+/// Size of a [`MemoryShare`], in bytes, above which its response is built in `block_in_place`, so
+/// that it does not delay other clients.
 const LARGE_SHARE_BYTES: usize = 2 << 20;
 
 /// The error for a response that does not fit into the budget.
@@ -63,7 +63,7 @@ impl ConnectionBudget {
         state.update_account();
     }
 
-    /// Charges `bytes` bytes until the share is dropped.
+    /// Counts `bytes` bytes against the budget, until the returned value is dropped.
     pub(super) fn share(self: &Arc<Self>, bytes: usize) -> MemoryShare {
         let mut share = MemoryShare { budget: Arc::clone(self), bytes: 0 };
         share.set_bytes(bytes);
@@ -89,7 +89,8 @@ impl BudgetState {
     }
 }
 
-/// A part of a connection's memory, which is charged until this value is dropped.
+/// A part of a connection's memory, which counts against the node's budget for clients until this
+/// value is dropped.
 pub(super) struct MemoryShare {
     budget: Arc<ConnectionBudget>,
     bytes: usize,
@@ -142,7 +143,8 @@ impl MemoryShare {
         Ok(())
     }
 
-    /// Runs `work` on the reserved texts, in `block_in_place` if they are large.
+    /// Runs `work`, which builds the response that this share has reserved memory for. Uses
+    /// `block_in_place` if the share is large.
     pub(super) fn work<R>(&self, work: impl FnOnce() -> R) -> R {
         if self.bytes > LARGE_SHARE_BYTES { block_in_place(work) } else { work() }
     }
@@ -154,7 +156,8 @@ impl Drop for MemoryShare {
     }
 }
 
-/// Middleware that charges a response until it is sent, which may be never.
+/// Middleware that counts a response's memory against the budget for clients until the response is
+/// sent. A client that does not read can delay that indefinitely.
 pub(super) async fn charge_response(
     State(budget): State<Arc<ConnectionBudget>>,
     mut request: Request,

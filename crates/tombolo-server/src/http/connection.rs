@@ -63,7 +63,7 @@ pub(super) struct ConnectionLimits {
 
 const REGULAR_LIMITS: ConnectionLimits =
     ConnectionLimits { head_timeout: HTTP_HEAD_TIMEOUT, max_age: HTTP_MAX_AGE };
-/// Time limits of the connections in probe slots: just long enough for a health probe.
+/// Time limits of the [`PROBE_CONNECTIONS`] extra connections: just long enough for a health probe.
 pub(super) const PROBE_LIMITS: ConnectionLimits =
     ConnectionLimits { head_timeout: Duration::from_millis(200), max_age: Duration::from_secs(2) };
 

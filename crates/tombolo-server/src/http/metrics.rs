@@ -38,8 +38,9 @@ const SAMPLES: usize = 120;
 /// are taken even without a viewer, so they must stay cheap.
 const SAMPLE_PAUSE_FACTOR: u32 = 1_000;
 
-/// Error codes that have a sample before their first reply. Prometheus computes no increase for the
-/// first sample of a series, so an alert would miss the first errors.
+/// Error codes that are exported with the count 0 before their first occurrence. Prometheus
+/// computes no increase for the first sample of a series, so an alert would otherwise miss the
+/// first errors.
 const WATCHED_ERRORS: [&str; 4] = ["NOACK", "OOM", "TRYAGAIN", "UNCERTAIN"];
 
 /// All metrics of a node and its Redis server. `applied` has the times that this node took to apply
@@ -327,9 +328,9 @@ fn tables(text: &mut MetricsText, tables: &[TableStatus]) {
         |t| t.tombstones as u64,
     );
     family("tombolo_table_expired_total", "Records that have expired.", |t| t.expired);
-    // The fingerprint is reduced to 53 bits, which a double represents exactly. An alert can then
-    // compare the nodes: `max by (table) != min by (table)`. If the fingerprint were a label
-    // instead, every write would start a new series.
+    // The fingerprint, a checksum of the table's content, is reduced to 53 bits, which a double
+    // represents exactly. An alert can then compare the nodes: `max by (table) != min by (table)`.
+    // If the fingerprint were a label instead, every write would start a new series.
     let help = "Low 53 bits of the fingerprint; equal tables have equal fingerprints.";
     family("tombolo_table_fingerprint", help, |t| t.fingerprint & MAX_EXACT_INTEGER);
     family("tombolo_table_writable", "1 if the table accepts writes, else 0.", |t| {

@@ -2,14 +2,15 @@
 //! conflicts and backups.
 //!
 //! A request passes through these modules:
-//! 1. `connection` accepts the connection, within a limit, and `budget` charges its memory.
+//! 1. `connection` accepts the connection, within a limit, and `budget` counts its memory against
+//!    the node's limit for all clients.
 //! 2. `access` identifies the user. Each route names the Redis command whose permissions it needs.
 //!    For example, `GET /api/v1/record` needs those of `GET`.
 //! 3. `request` parses the parameters, and checks the permissions on the table that they name.
 //! 4. The handler runs, and returns one of the types in [`view`] as JSON.
 //!
-//! Invariant: every route passes through step 2, and every response is charged, so no handler can
-//! forget either.
+//! Invariant: every route passes through step 2, and the memory of every response is counted, so no
+//! handler can forget either.
 //!
 //! Handlers work on plain data that the node copies out, so that no request delays a write for
 //! long.

@@ -278,8 +278,9 @@ pub(super) async fn digest(Authorized(caller, query): Authorized<DigestQuery>) -
         return Err(bad(format!("part must be a number from 0 to {}", Digest::PARTS - 1)));
     }
     let table = admin::synced_table(caller.node(), &query.table)?;
-    // Each digest walks an entire table. The semaphore admits one digest at a time, and the walk
-    // runs on a blocking thread, because this thread also serves all clients.
+    // A digest is a set of checksums for comparing a table between nodes, and walks the entire
+    // table. The semaphore admits one digest at a time, and the walk runs on a blocking thread,
+    // because this thread also serves all clients.
     let walk = Arc::clone(&caller.state.walk).acquire_owned().await;
     let walked = task::spawn_blocking(move || {
         let mut share = caller.budget.share(0);

@@ -50,9 +50,9 @@ const COLLECTIONS: &str = "c";
 /// Total bytes of keys and shown values at which a page ends early.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Number of elements on a page.
+/// Number of a collection's elements on one page of `/api/v1/record/members`.
 const ELEMENTS_PER_PAGE: usize = 50;
-/// Number of leading bytes that are shown of a name or a value.
+/// Number of leading bytes that such a page shows of an element's name or value.
 const MAX_CELL_BYTES: usize = 1_000;
 /// Number of names and values that are shown of an entry of a stream.
 const MAX_STREAM_FIELDS: usize = 64;
@@ -251,7 +251,8 @@ impl<'t> SearchPage<'t> {
     /// The cursor is the last key that was searched.
     fn walk(&mut self, cursor: Option<&str>, pattern: &[u8]) -> Result<Option<String>, ApiError> {
         // Every matching key begins with the pattern's text before its first wildcard. That does
-        // not hold in a typed table, where the pattern is matched against the key's JSON.
+        // not hold in a typed table, whose keys are serialized Rust values: there the pattern is
+        // matched against the key's JSON.
         let prefix = if self.table.is_typed() { &[] } else { literal_prefix(pattern) };
         let after = cursor.map(decoded).transpose()?;
         let from = match &after {
@@ -340,7 +341,8 @@ pub(super) async fn collection_page(
     Ok(share.work(|| response::ok(&page)))
 }
 
-/// Returns the page that begins at the rank `cursor`, or `None` if `cursor` is not a number.
+/// Returns the page of a collection that begins at the position `cursor`, counted from 0. Returns
+/// `None` if `cursor` is not a number.
 fn by_rank(members: &Elements, cursor: Option<&str>) -> Option<CollectionPage> {
     let first = cursor.unwrap_or("0").parse::<usize>().ok()?.min(members.ranks());
     let end = members.ranks().min(first + ELEMENTS_PER_PAGE);
@@ -422,8 +424,8 @@ async fn write(table: &RawTable, key: Vec<u8>, edit: Edit) -> Result<Option<Rece
     Ok(done.map_err(|error| AdminFailure::of_request(error, ADMIN_TIMEOUT))?.0.receipt)
 }
 
-/// Responds with the receipt of a write. `receipt` is `None` only if a missing key was deleted,
-/// which gives a 404.
+/// Responds with the *receipt* of a write, which identifies that write. `receipt` is `None` only if
+/// a missing key was deleted, which gives a 404.
 pub(super) fn written(table: &RawTable, receipt: Option<Receipt>) -> ApiResult {
     let nothing = || {
         let error = format!("table {:?} has no such key, so nothing was deleted", table.name());

@@ -35,7 +35,8 @@ impl<T: Parameters, S: Sync> FromRequest<S> for Authorized<T> {
             .size_hint()
             .upper()
             .map_or(MAX_BODY_BYTES, |size| MAX_BODY_BYTES.min(size as usize));
-        // Charge for the body, the parsed parameters, and the write that they may cause.
+        // Count four times the body's size against the memory budget for clients: for the body, the
+        // parsed parameters, and the write that they may cause.
         caller.request = Some(caller.budget.share(4 * size).into());
         let params: T = parse(&parts.uri, &read(body).await?)?;
         // Reading the body may have taken seconds, in which the user may have changed.
@@ -88,7 +89,7 @@ pub(super) fn decoded(text: &str) -> Result<Vec<u8>, ApiError> {
 
 /// A key or a value in the form in which the request has passed it.
 pub(super) enum KeyOrValue {
-    /// Text, which is JSON for a typed table.
+    /// Text. For a typed table, which stores serialized Rust values, the text is JSON.
     Text(String),
     Bytes(Vec<u8>),
 }

@@ -25,7 +25,8 @@ pub(super) struct ApiState {
     pub(super) node: Node,
     pub(super) settings: HttpSettings,
     pub(super) users: Users,
-    /// Admits one digest at a time, because each walks an entire table.
+    /// Admits one `/api/v1/digest` at a time, because each walks an entire table to compute its
+    /// checksums.
     pub(super) walk: Arc<Semaphore>,
     /// Admits two searches at a time.
     pub(super) searches: Arc<Semaphore>,
@@ -38,7 +39,8 @@ pub(super) struct ApiState {
     /// Limits the restores. Each keeps the incoming record in memory.
     pub(super) restores: ConcurrencyLimit,
     restoring: Mutex<Vec<watch::Receiver<RestoringView>>>,
-    /// Limits the clients of the live status. Each costs one status computation per second.
+    /// Limits the clients of `/api/v1/status/live`, such as dashboards. Each costs one status
+    /// computation per second.
     pub(super) viewers: ConcurrencyLimit,
     /// Limits the clients that watch a table.
     pub(super) watches: ConcurrencyLimit,
@@ -87,7 +89,7 @@ impl ApiState {
     }
 
     /// Returns the node's status, with what only the server knows: database numbers, the
-    /// certificate for clients, and further risks.
+    /// certificate for clients, and further warnings for `tombolo check`.
     pub(super) fn status(&self) -> Status {
         let mut status = crate::databases::status(&self.node);
         if let Some(tls) = &self.settings.tls {

@@ -50,8 +50,8 @@ struct ReadyQuery {
     /// If the parameter is present, the node is ready only if it is linked with a majority. The
     /// parameter's value is ignored.
     majority: Option<String>,
-    /// If the parameter is present, the node is ready only if it is the master. The parameter's
-    /// value is ignored.
+    /// If the parameter is present, the node is ready only if it is the *master*, the one node to
+    /// which proxies should send all clients. The parameter's value is ignored.
     master: Option<String>,
 }
 
@@ -144,7 +144,8 @@ async fn follow(caller: &Caller, client: &Sender) {
     }
 }
 
-/// What one client of the live status has been sent: a hash of each table as of the last event.
+/// What one client of `/api/v1/status/live` has been sent so far. `tables` has a hash of each
+/// table's status as of the last event, so that the next event can omit unchanged tables.
 #[derive(Default)]
 struct LiveStream {
     user: UserView,

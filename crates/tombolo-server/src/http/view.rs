@@ -2,6 +2,9 @@
 //!
 //! Most responses are the node's own status types, such as [`tombolo_node::Status`]. The types here
 //! are those that only HTTP has. The command line uses them too, to parse the responses.
+//!
+//! A *typed table* stores the serialized values of a Rust application. Its keys and values are
+//! shown as JSON.
 
 pub use crate::admin::ConflictsView;
 pub use crate::leases::{LeaseView, LeasesView};
@@ -27,7 +30,8 @@ pub trait Json: Serialize {
     fn to_json(&self) -> String {
         // Encoding cannot fail: views consist of strings, numbers, lists and maps with string keys.
         let mut json = serde_json::to_string_pretty(self).unwrap_or_default() + "\n";
-        // The budget for clients is charged the length of a response, so free any further capacity.
+        // The memory budget for clients counts only the length of a response, so free any further
+        // capacity.
         json.shrink_to_fit();
         json
     }
@@ -76,7 +80,8 @@ pub struct ErrorView {
     pub error: String,
 }
 
-/// The result of a recovery from a lost majority.
+/// `/api/v1/strict/recover`: the result of making the strict tables available again, after a
+/// majority of their voters was lost for good.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RecoveredView {
     /// Description of the recovery, and of the writes that may be lost.
@@ -123,7 +128,8 @@ pub struct RecordView {
 }
 
 impl RecordView {
-    /// The type of the records of a typed table.
+    /// The value of the field `type` for the records of a typed table, which stores serialized Rust
+    /// values.
     pub const JSON: &str = "json";
 
     /// Shows a record with at most `limit` bytes of its value.
@@ -176,7 +182,10 @@ impl RecordView {
 /// One event of `/api/v1/watch`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ChangeView {
-    /// Name of the event: insert, update, delete, hidden, shown, conflict, reset or current.
+    /// Name of the event. Most concern one record: `insert`, `update`, `delete`, `conflict`,
+    /// `hidden` (its owner is down) and `shown` (its owner is back). `current` says that the
+    /// table's initial content is complete. `reset` says that changes were missed, and that the
+    /// entire content follows again.
     pub change: String,
     /// The record; `None` for reset and current.
     #[serde(flatten)]
@@ -306,7 +315,8 @@ pub struct LiveView {
     pub tables: Vec<LiveTable>,
     /// Names of the tables that are gone since the last event.
     pub gone: Vec<String>,
-    /// The current sample. In the first event, the samples of the last minutes precede it.
+    /// The node's current statistics, for the charts. In the first event, the samples of the last
+    /// minutes precede the current one.
     pub samples: Vec<Sample>,
 }
 
@@ -320,7 +330,7 @@ pub struct UserView {
     pub permissions: Vec<String>,
 }
 
-/// A table in an event.
+/// The status of one table in an event of `/api/v1/status/live`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct LiveTable {
     /// Status of the table. The lists `seen` and `other_nodes` are empty, because their length is
@@ -329,8 +339,8 @@ pub struct LiveTable {
     pub status: TableStatus,
     /// Number of keys. A collection is one key, and so is each value in a bag.
     pub keys: usize,
-    /// The number of writes, made on any node, that this node has applied. Two events give the
-    /// rate.
+    /// The number of writes to the table, made on any node, that this node has applied. The
+    /// difference between two events gives the rate of writes.
     pub changes: u64,
     /// The nodes whose copy of the table is not known to equal this node's.
     pub behind: Vec<NodeConvergence>,

@@ -38,8 +38,8 @@ pub(super) async fn watch(
     // `follow` matches the full pattern. The prefix filter only keeps most other keys out of the
     // queue.
     let filter = match table.takes_collections() || table.is_typed() {
-        // No prefix works here: the record keys of elements and of typed keys do not begin with the
-        // key's text.
+        // No prefix works here. The record key of a collection's element, and the serialized key of
+        // a typed table, do not begin with the text that the pattern is matched against.
         true => Filter::All,
         false => Filter::Prefix(literal_prefix(pattern.as_bytes()).to_vec()),
     };
