@@ -22,8 +22,8 @@ use tombolo_core::{
 /// even before authentication.
 pub const MAX_NAME: usize = 512;
 
-/// Largest sequence number. A process that writes a million records a second reaches it after
-/// 70,000 years. Below this limit, no sum of a few such numbers overflows.
+/// Largest sequence number of a dot. A process that writes a million records a second reaches it
+/// after 70,000 years. The limit is low enough that adding a few sequence numbers cannot overflow.
 pub(crate) const MAX_SEQ: u64 = Dot::MAX_SEQ;
 
 /// Maximum number of nodes in a message. The core has a lower limit for the nodes that it learns by
@@ -36,18 +36,21 @@ const HAS_VALUE: u8 = 1;
 /// Flag for an entry that has an expiry time.
 const EXPIRES: u8 = 2;
 
-/// Flag for an entry that was written to resolve a conflict.
+/// Flag for an entry that is a *resolution*: a write that replaces siblings by the choice of the
+/// conflict policy.
 const RESOLUTION: u8 = 4;
 
-/// Flag for an entry whose owner is not the origin of its dot.
+/// Flag for an entry that names its owner, because the owner is not the process that wrote it. For
+/// example, a leader that executes a request of node B writes a record that belongs to B.
 const OWNER: u8 = 16;
 
-/// Flag for an entry that names its *original*: the earlier write whose value it deletes, or whose
-/// TTL it updates.
+/// Flag for an entry that deletes a value or updates its TTL, and that names the *original write*,
+/// which created that value.
 const ORIGINAL: u8 = 32;
 
-/// Flag for an entry whose configuration version follows. Most tables are never altered, so version
-/// 0 is left out.
+/// Flag for an entry that is followed by its *configuration version*: the number of times that the
+/// table had been altered before the write. Most tables are never altered, so version 0 is left
+/// out.
 const CONFIG_VERSION: u8 = 8;
 
 /// Shortest encoding of a dot: an origin, and a number of one byte.
@@ -60,20 +63,23 @@ pub(crate) const MIN_ENTRY_BYTES: usize = MIN_DOT_BYTES + 9;
 pub(crate) const MIN_SET_BYTES: usize = 8;
 
 /// Flags of a node. `LEFT`: the node has left the cluster. `FORGOTTEN`: the flags are followed by
-/// the number of times that the node was forgotten.
+/// the number of times that the node was *forgotten*, which means that the others stopped waiting
+/// for it, usually after it had been down for an hour.
 const LEFT: u8 = 1;
 const FORGOTTEN: u8 = 2;
 const MAX_FORGOTTEN: u64 = u32::MAX as u64;
 
-/// Shortest encoding of a node: two empty strings, start time, flags, a count and a version.
+/// Shortest encoding of a node: an empty name and address, the start time, the flags, and an empty
+/// list of links with its version number.
 const MIN_NODE_BYTES: usize = 13;
 
 pub(crate) fn read_table(reader: &mut FieldReader<'_>) -> DecodeResult<TableId> {
     reader.u64("table").map(TableId)
 }
 
-/// Reads the name of a table, and validates it with `is_name`. Without that check, a forged name
-/// could collide with the full name of another table.
+/// Reads the name of a table, and validates it with `is_name`. Without that check, a peer could
+/// forge a name that equals the *full name* of another table, which also says how often a table of
+/// that name was dropped.
 pub(crate) fn read_table_name(
     reader: &mut FieldReader<'_>,
     is_name: impl Fn(&str) -> bool,
@@ -89,8 +95,9 @@ pub(crate) fn read_seq(reader: &mut FieldReader<'_>, field: &'static str) -> Dec
     }
 }
 
-/// Reads the start time of a process. An implausibly late time is refused, because that incarnation
-/// would supersede every future one of the same node.
+/// Reads the start time of a process. Of two processes with the same node name, the one that
+/// started later counts as the current one. So an implausibly late time is refused: no future
+/// process of that node could replace this one.
 pub(crate) fn read_start(reader: &mut FieldReader<'_>, field: &'static str) -> DecodeResult<u64> {
     match reader.u64(field)? {
         started @ ..=LATEST_START => Ok(started),
@@ -216,8 +223,9 @@ pub(crate) fn read_map<'a, T>(
     Ok(map)
 }
 
-/// Writes a set in the portable format of Roaring treemaps. Most sets are long runs with a few
-/// holes, and are encoded as runs. Their size then depends on the number of holes, not of dots.
+/// Writes a set of sequence numbers in the portable format of Roaring treemaps. Most sets are long
+/// runs with a few holes, and are encoded as runs. Their size then depends on the number of holes,
+/// not of dots.
 pub(crate) fn write_set(out: &mut Vec<u8>, set: &DotSet) {
     // Clone the set, because run-length optimisation modifies it.
     let mut set = set.clone();
@@ -319,7 +327,7 @@ fn write_node(out: &mut Vec<u8>, node: &NodeInfo) {
     write_node_id(out, &node.id);
     write::string(out, &node.address);
     let left = if node.left { LEFT } else { 0 };
-    // Most nodes were never forgotten, so a count of 0 is left out.
+    // Most nodes were never forgotten (given up after a long absence), so a count of 0 is left out.
     let forgotten = if node.forgotten > 0 { FORGOTTEN } else { 0 };
     out.push(left | forgotten);
     if node.forgotten > 0 {

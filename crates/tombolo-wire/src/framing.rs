@@ -22,9 +22,9 @@ use crate::read::FieldReader;
 use crate::{DecodeError, write};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Largest frame whose prefix states its length, in bytes: enough for the largest record with its
-/// metadata. A longer frame, such as a large transaction, has a reserved prefix and extends to the
-/// end of its packet.
+/// Largest frame whose length prefix states its length, in bytes: enough for the largest record
+/// with its metadata. A longer frame, such as a large transaction, has the prefix `FF FF FF FF`
+/// instead, and extends to the end of its packet.
 pub const MAX_FRAME: usize = MAX_RECORD + (1 << 20);
 
 /// Size limit in bytes for a frame from a node that has not yet proved that it knows the secret.
@@ -46,7 +46,8 @@ const TO_THE_END: [u8; LENGTH_BYTES] = [0xff; LENGTH_BYTES];
 /// never come, instead of finding the error.
 pub const PACKET_HEAD: usize = 16;
 
-/// Size in bytes above which a packet is worth sharing between links instead of being copied.
+/// Size in bytes above which the send queues of all links share one copy of a packet. A smaller
+/// packet is copied for each link.
 pub const LARGE_PACKET: usize = 512 << 10;
 
 const FRAGMENT: u8 = 31;
@@ -207,10 +208,12 @@ pub fn checksum(bytes: &[u8]) -> u32 {
     xxh3_64(bytes) as u32
 }
 
-/// Some consecutive bytes of a packet.
+/// A piece of a large packet. The sender cuts such a packet into fragments, so that the packets of
+/// other tables can be sent in between.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fragment<'a> {
-    /// The number of the packet. The sender counts the packets that it has fragmented on the link.
+    /// Identifies the packet that this fragment belongs to. The sender numbers the packets that it
+    /// cuts into fragments on this link.
     pub packet: u64,
     /// The next bytes of the packet.
     pub bytes: &'a [u8],

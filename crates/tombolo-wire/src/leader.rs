@@ -3,8 +3,9 @@
 //! The core calls these *atomic messages*, because the leader executes the table's atomic
 //! operations (rule "Requests to the leader"). They cover three things:
 //!
-//! - **Choosing a leader:** each node announces its route to the leader that it follows, and probes
-//!   that route.
+//! - **Choosing a leader:** each node announces its *route*, the chain of links by which it reaches
+//!   its leader. It also sends *probes* along that route, which ask whether the leader executes
+//!   requests.
 //! - **Requests and replies.** For example, node B forwards `INCR c` to the leader A as a request,
 //!   and A replies with the result. If B has no link to A, the messages are wrapped in `Relayed`,
 //!   with the path of nodes that pass them on.
@@ -41,8 +42,8 @@ const RETRY: u8 = 2;
 const UNCERTAIN: u8 = 3;
 const REFUSED: u8 = 4;
 
-/// Shortest encoding of an executed request in a sync: a dot, the same fields as in an op, and a
-/// flag.
+/// Shortest encoding of the note that a request was executed, as a sync carries it: the dot of the
+/// write, the fields that such a note also has in an op, and the flag `old`.
 const MIN_EXECUTED_REQUEST_BYTES: usize = MIN_DOT_BYTES + ExecutedRequestCodec::MIN_BYTES + 1;
 
 const LEADER_PRIORITIES: Tags<LeaderPriority> =
@@ -108,8 +109,8 @@ pub(crate) fn read_atomic(reader: &mut FieldReader<'_>) -> DecodeResult<AtomicMe
     }
 }
 
-/// Reads one of the messages that may be relayed. `Relayed` itself is not among them, so a peer
-/// cannot nest messages without limit.
+/// Reads one of the messages that other nodes may pass on between a follower and a leader that have
+/// no link. The wrapper `Relayed` is not among them, so a peer cannot nest messages without limit.
 fn read_relayable(reader: &mut FieldReader<'_>, tag: u8) -> DecodeResult<AtomicMessage> {
     match tag {
         PROBE => Ok(AtomicMessage::Probe { serial: reader.varint("route")? }),
@@ -268,25 +269,28 @@ fn read_path(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<Incarnation>> {
     reader.list("path", size_of::<u64>(), |reader| reader.u64("path").map(Incarnation))
 }
 
-/// The constants for encoding an executed request with its reply payload. Both ops and the chunks
-/// of a sync carry executed requests.
+/// The constants for encoding an *executed request*: the id of a forwarded request, with the result
+/// that the leader has replied (the *reply payload*). Ops and the chunks of a sync carry this, so
+/// that any later leader can answer a retry without executing the request again.
 pub(crate) struct ExecutedRequestCodec;
 
 impl ExecutedRequestCodec {
     /// Length of the fixed-size fields: the request id, the floor (the lowest request number that
     /// the requester may still wait for), and the length of the payload.
     const MIN_BYTES: usize = 26;
-    /// A reserved length, which says that there is no reply payload.
+    /// A reserved value of the length field, which says that the request has no result.
     const NO_PAYLOAD: u16 = u16::MAX;
-    /// A reserved length, which says that the reply payload is lost.
+    /// A reserved value of the length field, which says that the request had a result, but that the
+    /// result was too large to be remembered.
     const LOST: u16 = u16::MAX - 1;
 }
 
-/// Appends the request that an op has executed, with its reply payload.
+/// Appends the id and the result of the forwarded request that a write has executed. Every node
+/// remembers them, so that a retry is not executed twice (rule "At most once").
 pub(crate) fn write_executed_request(out: &mut Vec<u8>, request: &RequestRef<'_>) {
     let length = match request.payload {
-        // The two largest lengths can be reserved, because the size limit of a payload is far below
-        // them.
+        // The two largest values of a `u16` are free for these special meanings, because a
+        // remembered payload is far shorter than 64 KiB.
         _ if request.is_payload_lost => ExecutedRequestCodec::LOST,
         None => ExecutedRequestCodec::NO_PAYLOAD,
         Some(payload) => payload.len() as u16,
@@ -298,7 +302,7 @@ pub(crate) fn write_executed_request(out: &mut Vec<u8>, request: &RequestRef<'_>
     out.extend_from_slice(request.payload.unwrap_or_default());
 }
 
-/// Reads the request that an op has executed, with its reply payload.
+/// Reads the id and the result of the forwarded request that a write has executed.
 pub(crate) fn read_executed_request<'a>(
     reader: &mut FieldReader<'a>,
 ) -> DecodeResult<RequestRef<'a>> {

@@ -4,8 +4,8 @@
 //! fall into these groups:
 //!
 //! - **Ops,** the writes to a table. `ops/` encodes them.
-//! - **Messages of the replication core** ([`Message`]), such as acknowledgements and version
-//!   vector gossip. The larger bodies are in `sync.rs`, `leader.rs` and `table_config.rs`.
+//! - **Messages of the replication core** ([`Message`]), such as acknowledgements, and reports of a
+//!   node's `seen`. The larger bodies are in `sync.rs`, `leader.rs` and `table_config.rs`.
 //! - **Frames about the link:** pings, flow control, and the peer's memory.
 //! - **Dumps,** by which a node reads a peer's copy of a table, one part at a time.
 //! - **Pub/sub messages,** subscriber counts, and the uses of keys for eviction.
@@ -57,7 +57,7 @@ const MIN_DROPPED_BYTES: usize = 2;
 const DUMP_REQUEST: u8 = 14;
 const DUMP_PART: u8 = 15;
 
-/// Shortest encoding of a record: two lengths and a flag.
+/// Shortest encoding of a [`DumpRecord`]: two lengths and a flag.
 const MIN_RECORD_BYTES: usize = 3;
 
 const PUBLISHED: u8 = 20;
@@ -66,7 +66,8 @@ const KEY_USAGE: u8 = 27;
 
 const RELEASES: u8 = 29;
 
-/// Shortest encoding of a process with its release: the name is empty.
+/// Shortest encoding of one item of [`Releases::processes`]: the process, an empty name of the
+/// release, and two protocol versions.
 const MIN_RELEASE_BYTES: usize = 13;
 
 const STRICT: u8 = 28;
@@ -74,7 +75,8 @@ const STRICT: u8 = 28;
 /// A frame received from a linked peer.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Frame<'a> {
-    /// Writes to a table, which [`decode_ops`](crate::decode_ops) has yet to validate.
+    /// Writes to a table. Only the frame's header has been read; [`decode_ops`](crate::decode_ops)
+    /// validates and decodes the records.
     Ops(OpsFrame<'a>),
     /// A message for the replication core.
     Message(Message),
@@ -98,16 +100,19 @@ pub enum Frame<'a> {
         /// The limit in bytes, if there is one.
         limit: Option<u64>,
     },
-    /// All tables for which the peer has the conflict function. The list replaces the peer's
-    /// earlier one.
+    /// All tables whose conflict function is available on the peer, so that the peer can resolve
+    /// their conflicts. A conflict function is user code that computes one value from siblings.
+    /// This list replaces the peer's earlier one.
     Functions(Vec<TableId>),
-    /// Flow control of syncs: the amount of sync data that the peer has processed. The frame also
-    /// shows that the peer reads the data connection.
+    /// Flow control of syncs: how much of the sync data from this node the peer has processed. The
+    /// frame also shows that the peer is still reading the link's data connection, which carries
+    /// ops and syncs.
     SyncProcessed {
         /// Number of bytes since the link came up, including the length of each frame.
         bytes: u64,
     },
-    /// The keys that clients of the peer have used lately, for eviction.
+    /// The keys that the peer's clients have used lately. Reads are not replicated, so without this
+    /// frame, eviction on this node would take those keys for unused.
     KeyUsage {
         /// The table of the keys.
         table: TableId,
@@ -130,7 +135,8 @@ pub enum Frame<'a> {
     /// A message for the Raft group of the strict tables, borrowed from the frame. This crate does
     /// not decode it.
     Strict(&'a [u8]),
-    /// The protocol version that the peer writes, and the releases that it knows the nodes to run.
+    /// The protocol version in which the peer sends its messages, and the release of Tombolo that
+    /// each node runs, as far as the peer knows.
     Releases(Releases),
 }
 
@@ -296,7 +302,8 @@ pub fn encode_pong(out: &mut Vec<u8>, sent: u64) {
     framed(out, PONG, |out| write::u64(out, sent));
 }
 
-/// Appends a frame that says that the sender is busy.
+/// Appends a [`Frame::Busy`], which says that the sender is alive, but that its replies will be
+/// late.
 pub fn encode_busy(out: &mut Vec<u8>) {
     framed(out, BUSY, |_| ());
 }
@@ -309,7 +316,7 @@ pub fn encode_memory(out: &mut Vec<u8>, used: u64, limit: Option<u64>) {
     });
 }
 
-/// Appends a [`Frame::Functions`] with all tables for which the sender has the conflict function.
+/// Appends a [`Frame::Functions`] with all tables whose conflict function the sender can call.
 pub fn encode_functions(out: &mut Vec<u8>, tables: &[TableId]) {
     framed(out, FUNCTIONS, |out| write::list(out, tables, |out, table| write::u64(out, table.0)));
 }
@@ -324,11 +331,12 @@ fn read_dropped(reader: &mut FieldReader<'_>) -> DecodeResult<Dropped> {
     Ok(Dropped { name, generations: reader.narrow_varint("generations")? })
 }
 
-/// Which earlier frames of the data connection the receiver must apply before a given frame.
+/// Says which earlier frames the receiver must apply before a given frame of the data connection,
+/// which carries a link's ops and syncs.
 ///
 /// A large transaction is applied on another thread, so that it does not delay other tables. For
-/// example, while one for the table `a` is in progress, ops for the table `b` may overtake it, but
-/// an acknowledgement for `a` may not.
+/// example, while a large transaction of the table `a` is being applied, ops for the table `b` may
+/// overtake it, but an acknowledgement for `a` may not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FrameOrdering {
     /// The frame does not depend on any earlier frame.
@@ -343,8 +351,8 @@ pub enum FrameOrdering {
 }
 
 impl FrameOrdering {
-    /// Classifies a frame by its first bytes, without decoding it. A frame that is too short gets
-    /// the strictest ordering.
+    /// Classifies a frame by its first bytes, without decoding it. A frame that is too short to
+    /// name its table gets the strictest ordering, `Everything`.
     pub fn of(frame: &[u8]) -> FrameOrdering {
         let table = match frame {
             [PING | MEMORY | SYNC_PROCESSED | STRICT, ..] => return FrameOrdering::Nothing,
@@ -380,12 +388,12 @@ pub struct DumpPart {
     pub page: Option<DumpPage>,
 }
 
-/// Content of a [`DumpPart`].
+/// Some records of a node's copy of a table, and the cursor from which to request more.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct DumpPage {
     /// Cursor of the next part; 0 after the last part.
     pub next: u64,
-    /// The records that are visible on the responding node.
+    /// The records of this part, as a reader on the responding node would see them.
     pub records: Vec<DumpRecord>,
 }
 
@@ -521,16 +529,16 @@ fn read_subscribers<'a>(reader: &mut FieldReader<'a>) -> DecodeResult<Frame<'a>>
 pub struct Release {
     /// Name of the release, such as `0.4.0`.
     pub name: String,
-    /// Lowest version of the protocol that the release speaks.
+    /// Lowest version of the protocol that the release supports.
     pub lowest: u16,
-    /// Highest version of the protocol that the release speaks.
+    /// Highest version of the protocol that the release supports.
     pub highest: u16,
 }
 
 /// What a node knows about the software versions in its cluster, for rolling upgrades.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Releases {
-    /// Version of the protocol that the sender writes.
+    /// The protocol version in which the sender sends its messages.
     pub protocol: u16,
     /// The release of each known process, including the sender.
     pub processes: Vec<(Incarnation, Release)>,

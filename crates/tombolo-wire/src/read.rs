@@ -276,16 +276,18 @@ pub enum DecodeProblem {
         /// Maximum number of items.
         limit: usize,
     },
-    /// A policy whose text would not parse to the same policy.
+    /// A conflict policy with an invalid name among its arguments, so that the policy's text would
+    /// not parse back to the same policy.
     #[error("a name in it is empty, or has a character that is not allowed in a policy")]
     Policy,
-    /// An invalid compressed set.
+    /// An invalid set of dots, which is sent as a Roaring bitmap.
     #[error("it is not a well-formed set")]
     Set,
     /// Items that are not in ascending order.
     #[error("its items are not in ascending order")]
     Order,
-    /// A field that a shorter encoding of the same content would not have.
+    /// A field that the encoder would have left out or shortened. It is refused so that each
+    /// message has only one encoding.
     #[error("it is not in its shortest form")]
     Redundant,
     /// A frame of ops whose decoded records would take more memory than the receiver allows.

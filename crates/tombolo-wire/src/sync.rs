@@ -4,15 +4,20 @@
 //! For example, node B has missed some writes of a table, and syncs with node A:
 //!
 //! 1. B sends a *request* with its version vector, and with a checksum of its values from each
-//!    origin. If B has summarised some origins in a digest, A may ask for more detail about them.
+//!    origin. If there are many old origins, B sends only a *digest* of them: one checksum for each
+//!    group of origins. A may then ask for the origins of the groups that differ.
 //! 2. A replies with a *begin* message, which says how its version vector differs from B's.
-//! 3. A sends *chunks* with the records and pages that B lacks.
+//! 3. A sends *chunks* with the records that B lacks. Elements of a collection may come as entire
+//!    *pages*, the blocks of a few KB in which the store keeps them.
 //! 4. A finishes with an *end* message. For each origin on which the two differ, it lists the dots
 //!    that A still stores, so that B can remove the records that A has deleted.
 //!
 //! Each message is the body of a sync frame, and begins with a tag. A chunk that contains pages or
 //! pending removals has a tag of its own, and so has an end message with information about client
 //! leases. The usual messages therefore need no bytes for those lists.
+//!
+//! A *pending removal* is the dot of a version that was replaced before it arrived. A node
+//! remembers the dot, so that it can refuse the version later.
 
 use crate::fields::{
     MAX_SEQ, MIN_DOT_BYTES, MIN_ENTRY_BYTES, MIN_SET_BYTES, read_dot, read_dots, read_entry,
@@ -49,10 +54,12 @@ const PREVIEW: u8 = 3;
 /// Shortest encoding of a key in a chunk: its length, two counts and a flag.
 const MIN_KEY_BYTES: usize = 4;
 
-/// Shortest encoding of a page in a chunk: two lengths, a count and a flag.
+/// Shortest encoding of a page (a stored block of a collection's elements) in a chunk: the lengths
+/// of its key and its bytes, the number of its records, and a flag.
 const MIN_PAGE_BYTES: usize = 4;
 
-/// Shortest encoding of a forgotten node: two `u64`, a count and a flag.
+/// Shortest encoding of a [`ForgottenNode`], a process that was removed from the membership but may
+/// still run: two `u64`, an empty version vector and a flag.
 const MIN_FORGOTTEN_BYTES: usize = 18;
 
 pub(crate) fn write_sync_body(out: &mut Vec<u8>, body: &SyncBody) {
@@ -68,8 +75,8 @@ pub(crate) fn write_sync_body(out: &mut Vec<u8>, body: &SyncBody) {
         }
         SyncBody::Begin(begin) => {
             out.push(BEGIN);
-            // The core has left out the origins for which the responder's `seen` equals the
-            // requester's.
+            // To keep the message short, the core has left out each origin whose sequence number is
+            // the same in the responder's and the requester's `seen`.
             write_map(out, &begin.seen, |out, seq| write::varint(out, *seq));
             write::u64(out, begin.clock.0);
             write::u64(out, begin.fingerprint);
@@ -229,7 +236,8 @@ fn read_origin_digest(reader: &mut FieldReader<'_>) -> DecodeResult<OriginDigest
     Ok(OriginDigest { named_parts, checksums: checksums.collect::<DecodeResult<Vec<u64>>>()? })
 }
 
-/// Reads a list of parts of a digest. A part is a group of origins, and is named by one byte.
+/// Reads a list of parts of an [`OriginDigest`]. A digest divides the origins into groups, called
+/// parts, with one checksum each. A part is named by one byte.
 fn read_parts(reader: &mut FieldReader<'_>) -> DecodeResult<Vec<u8>> {
     let parts = reader.bytes("parts")?;
     // A list with more items than there are parts must contain duplicates.
@@ -255,7 +263,8 @@ fn read_purpose(reader: &mut FieldReader<'_>) -> DecodeResult<SyncPurpose> {
             let index = reader.u32("part")?;
             let of = reader.u32("parts")?;
             match (index, of) {
-                // Reject zero parts: keys are assigned to parts by their hash modulo this number.
+                // In an initial sync, a new node fetches one part of the keys from each peer.
+                // Reject zero parts, because a key's part is its hash modulo the number of parts.
                 (_, 0) => Err(reader.unknown("parts", 0u8)),
                 _ if index >= of => Err(reader.unknown("part", index)),
                 _ => Ok(SyncPurpose::InitialSync { index, of }),
@@ -300,7 +309,8 @@ fn write_page(out: &mut Vec<u8>, page: &ChunkPage) {
     write::bytes(out, &page.bytes);
 }
 
-/// Reads a page, but leaves its bytes for the store to validate.
+/// Reads a page, which is a block of a collection's elements in the store's own format. The page's
+/// bytes are not checked here: the store validates them.
 fn read_page(reader: &mut FieldReader<'_>) -> DecodeResult<ChunkPage> {
     let key = reader.bytes("page's key")?.into();
     let records = reader.varint("page's records")?;
@@ -312,8 +322,9 @@ fn read_page(reader: &mut FieldReader<'_>) -> DecodeResult<ChunkPage> {
     })
 }
 
-/// Writes dots as runs of one origin and ascending sequence numbers. Each number is written as its
-/// distance from the previous one, so the elements of a key mostly take a byte each.
+/// Writes dots as runs that each have one origin and ascending sequence numbers. After the first
+/// dot of a run, each number is written as its distance from the previous one: A.7, A.8, A.10
+/// becomes A.7, 1, 2. So the dots of a key's elements mostly take a byte each.
 fn write_dot_runs(out: &mut Vec<u8>, dots: &[Dot]) {
     let runs = || dots.chunk_by(is_one_run);
     write::count(out, runs().count());

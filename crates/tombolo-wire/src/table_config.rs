@@ -36,14 +36,16 @@ const EVICTS: Tags<Evict> = &[
     (7, Evict::VolatileTtl),
 ];
 
-/// Encoded length of the summary of one earlier configuration, in bytes.
+/// Encoded length in bytes of one item of a table's history: the summary of a configuration that
+/// the table had before it was altered.
 const PAST_CONFIG_BYTES: usize = 9;
 
-// The bits of the last byte of that summary.
+// Flags in the last byte of an earlier configuration's summary: its conflict policy was
+// `last_writer_wins`, and its consistency mode was `zonal`.
 const PAST_LAST_WRITER_WINS: u8 = 1;
 const PAST_ZONAL: u8 = 2;
 
-/// Maximum length of a policy's argument, in bytes.
+/// Maximum length in bytes of a name that a conflict policy has as its argument.
 const MAX_ARGUMENT_BYTES: usize = 200;
 
 /// The kind of the frame with a table's name and configuration.
@@ -54,9 +56,10 @@ pub(crate) const DECLARE: u8 = 2;
 pub(crate) enum ConfigLayout {
     /// On links, in snapshots and in the Raft log.
     Message,
-    /// In backups, which all releases must be able to read. This layout has one more number after
-    /// the TTL: the number of fragments into which releases up to 0.3.0 could split a table. It is
-    /// now always written as 1. A backup stores the keys of all fragments as those of one table.
+    /// In backups, which all releases must be able to read. Releases up to 0.3.0 could split a
+    /// table into several *fragments*, so this layout has the number of fragments after the TTL.
+    /// That number is now always written as 1. A backup stores the keys of all fragments as those
+    /// of one table.
     Backup,
 }
 
@@ -172,8 +175,8 @@ fn write_policy(out: &mut Vec<u8>, policy: &Policy) {
     }
 }
 
-/// Reads a policy. Refuses one whose text would not parse to the same policy: the text appears in
-/// logs and hashes, and must mean the same on every node.
+/// Reads a conflict policy. Refuses a policy whose text form would not parse back to the same
+/// policy. That text appears in logs and is hashed, so it must mean the same on every node.
 fn read_policy(reader: &mut FieldReader<'_>) -> DecodeResult<Policy> {
     let number = reader.u8("policy")?;
     let Some(policy) = Policy::numbered(number) else {
@@ -208,7 +211,8 @@ fn read_config_versions(reader: &mut FieldReader<'_>) -> DecodeResult<ConfigHist
     let count = past.len();
     let limit = ConfigHistory::MAX_ALTERATIONS;
     let settled = reader.flag("in use")?;
-    // A configuration version must fit into one byte.
+    // A write names its configuration by the number of earlier ones, in one byte. That limits the
+    // length of the history.
     let many = || reader.error("config history", DecodeProblem::TooManyItems { count, limit });
     ConfigHistory::from_past(past, settled).ok_or_else(many)
 }

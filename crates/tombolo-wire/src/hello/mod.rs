@@ -39,8 +39,9 @@
 //!
 //! # Versions
 //!
-//! Each node *speaks* a range of protocol versions, and *writes* one of them: the cluster's
-//! protocol version. Two nodes link only if each speaks the version that the other writes.
+//! Each node *speaks* a range of protocol versions, which means that its release can use any of
+//! them. It *writes* its messages in one of them: the version that the cluster has agreed on. Two
+//! nodes link only if each speaks the version that the other writes.
 //!
 //! Invariant: three things have the same bytes in every version, so that different releases can
 //! tell each other why they do not link. They are the magic bytes, the version number after the
@@ -66,12 +67,12 @@ pub const MAGIC: [u8; 4] = *b"TMBL";
 /// Highest version of the protocol between nodes that this release speaks.
 pub const PROTOCOL: u16 = 17;
 
-/// Lowest version that this release speaks. From the release after 0.4.0 on, this is the highest
-/// version of the previous release, so that the two can run in one cluster.
+/// Lowest version of the protocol that this release supports. From the release after 0.4.0 on, this
+/// is the highest version of the previous release, so that both releases can run in one cluster.
 pub const OLDEST_PROTOCOL: u16 = 17;
 
-/// All protocol versions that this release speaks. It reads each of them, and writes the one that
-/// its cluster has agreed on.
+/// All protocol versions that this release supports. A node can read messages in each of them, and
+/// sends its own in the version that its cluster has agreed on.
 pub const PROTOCOLS: RangeInclusive<u16> = OLDEST_PROTOCOL..=PROTOCOL;
 
 /// Largest number of secrets, and of cluster names, that a node may accept at once.
@@ -106,11 +107,12 @@ const BARRED: u8 = 16;
 const CONNECTION_KINDS: Tags<ConnectionKind> =
     &[(1, ConnectionKind::Data), (2, ConnectionKind::Control), (3, ConnectionKind::Topics)];
 
-/// Key of a dialer for one connection: the first message of the key exchange.
+/// The public key that the dialer, the node that opens a connection, has chosen for that
+/// connection. It is the first message of the key exchange.
 pub type DialerKey = [u8; 32];
 
-/// Key of an acceptor for one connection, and a tag that is valid only with the dialer's key: the
-/// second message of the key exchange.
+/// The second message of the key exchange: the public key that the accepting node has chosen for
+/// one connection, and an authentication tag that is valid only with the dialer's key.
 pub type AcceptorKey = [u8; 48];
 
 /// Purpose of a connection in its link.
@@ -130,12 +132,12 @@ impl ConnectionKind {
         [ConnectionKind::Data, ConnectionKind::Control, ConnectionKind::Topics];
 }
 
-/// The first message of a dialer.
+/// The first message of the handshake. The *dialer*, the node that opens the connection, sends it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hello {
-    /// The protocol version that the dialer writes.
+    /// The protocol version in which the dialer sends its messages.
     pub protocol: u16,
-    /// The versions that the dialer's release speaks.
+    /// All protocol versions that the dialer's release supports.
     pub speaks: RangeInclusive<u16>,
     /// Cluster names that the dialer accepts, the preferred one first.
     pub clusters: Vec<String>,
@@ -147,23 +149,24 @@ pub struct Hello {
     pub connection: ConnectionKind,
     /// Number of the link, chosen by the dialer. All connections of a link have the same number.
     pub link: u64,
-    /// The dialer's key for this connection.
+    /// The dialer's half of the key exchange for this connection.
     pub key: DialerKey,
     /// True if the dialer wants the link encrypted.
     pub encrypts: bool,
     /// Current time by the dialer's clock.
     pub clock: Millis,
-    /// Settings of the sender, which the caller encodes. A later release may append fields here
-    /// without a new protocol version. The proofs cover these bytes too.
+    /// Further settings of the sender, as bytes that this crate does not interpret. A later release
+    /// may append fields here without a new protocol version. These bytes are included in the
+    /// proofs of the secret, so they cannot be altered on the way.
     pub extensions: Vec<u8>,
 }
 
-/// The first message of an acceptor.
+/// The answer to a [`Hello`]. The *acceptor*, the node that has accepted the connection, sends it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Welcome {
-    /// The protocol version that the acceptor writes.
+    /// The protocol version in which the acceptor sends its messages.
     pub protocol: u16,
-    /// The versions that the acceptor's release speaks.
+    /// All protocol versions that the acceptor's release supports.
     pub speaks: RangeInclusive<u16>,
     /// Cluster names that the acceptor accepts, the preferred one first.
     pub clusters: Vec<String>,
@@ -171,14 +174,13 @@ pub struct Welcome {
     pub id: NodeId,
     /// Address at which the acceptor can be dialled.
     pub address: String,
-    /// The acceptor's key for this connection.
+    /// The acceptor's half of the key exchange for this connection.
     pub key: AcceptorKey,
     /// True if the acceptor wants the link encrypted.
     pub encrypts: bool,
     /// Current time by the acceptor's clock.
     pub clock: Millis,
-    /// Settings of the sender, which the caller encodes. A later release may append fields here
-    /// without a new protocol version. The proofs cover these bytes too.
+    /// Further settings of the sender; see [`Hello::extensions`].
     pub extensions: Vec<u8>,
 }
 
@@ -191,8 +193,8 @@ pub enum Handshake {
     Welcome(Welcome),
     /// Proofs that the sender knows a secret, sent by both sides.
     Prove {
-        /// The dialer's proofs for each secret that it accepts, the preferred one first. The
-        /// acceptor sends one proof, made with the secret that both sides have in common.
+        /// From the dialer: one proof for each secret that it accepts, the preferred secret first.
+        /// From the acceptor: a single proof, made with the secret that both sides have in common.
         proofs: Vec<Proof>,
     },
     /// The acceptor agrees to the link.
@@ -210,17 +212,19 @@ pub enum Handshake {
     Refuse(Refusal),
     /// An encrypted message of the handshake.
     Sealed {
-        /// The frame of the message, as encrypted records.
+        /// The encrypted frame of the message. A *record* is here a unit of encryption, as in TLS,
+        /// and not a record of a table.
         records: Vec<u8>,
     },
 }
 
-/// The part of the handshake that is the same on every connection of a node.
+/// What a node says about itself in a handshake: the fields of its [`Hello`] or [`Welcome`] that
+/// are the same on every connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Identity {
-    /// The version of the protocol that the node writes.
+    /// The protocol version in which the node sends its messages.
     pub protocol: u16,
-    /// The versions that the node's release speaks. They include `protocol`.
+    /// All protocol versions that the node's release supports. They include `protocol`.
     pub speaks: RangeInclusive<u16>,
     /// Cluster names that the node accepts, the preferred one first.
     pub clusters: Vec<String>,
@@ -278,7 +282,7 @@ impl Identity {
 ///
 /// # Errors
 ///
-/// [`Refusal::Protocol`] unless each node speaks the version that the other writes, and
+/// [`Refusal::Protocol`] unless each node supports the protocol version that the other uses, and
 /// [`Refusal::Cluster`] unless they have a cluster name in common.
 pub fn check_hello(mine: &Identity, theirs: &Hello) -> Result<(), Refusal> {
     check_protocol(theirs.protocol, &mine.speaks)?;
@@ -293,15 +297,19 @@ pub fn check_welcome(mine: &Identity, theirs: &Welcome) -> Result<(), Refusal> {
     check_cluster(mine, &theirs.clusters)
 }
 
-/// Checks that this release speaks the protocol version that the other node writes.
+/// Checks that this release supports the protocol version `theirs`, in which the other node sends
+/// its messages.
 fn check_protocol(theirs: u16, speaks: &RangeInclusive<u16>) -> Result<u16, Refusal> {
     let ours = theirs.clamp(*speaks.start(), *speaks.end());
     if ours == theirs { Ok(theirs) } else { Err(Refusal::Protocol { ours, theirs }) }
 }
 
-/// Checks that the other release speaks the protocol version that this node writes. If it does not,
-/// even a newer release is refused. Its higher version would otherwise finish a rolling upgrade
-/// before the operator has decided to.
+/// Checks that the other node's release supports the protocol version `ours`, in which this node
+/// sends its messages.
+///
+/// If it does not, the node is refused even if its release is newer. Otherwise the cluster would
+/// take over that node's higher version, and so finish a rolling upgrade before the operator has
+/// decided to.
 fn check_range(ours: u16, speaks: &RangeInclusive<u16>) -> Result<(), Refusal> {
     if speaks.contains(&ours) {
         return Ok(());
@@ -326,9 +334,10 @@ pub fn common_cluster<'a>(dialer: &'a [String], acceptor: &[String]) -> Option<&
 /// Checks the identity and the clock of the process at the other end. `clock` is the time that it
 /// has sent, and `now` is this node's time.
 ///
-/// Call this only after [`verify_proofs`]. These refusals may make a node adjust its time, or treat
-/// an address as its own, so a process without the secret must not be able to cause them. This
-/// function does not check if the node's name is taken, because that needs the list of nodes.
+/// Call this only after [`verify_proofs`]. The errors of this function have consequences: a node
+/// may adjust its time, or treat an address as its own and stop dialling it. A process without the
+/// secret must not be able to cause that. This function does not check if the node's name is taken,
+/// because that needs the list of nodes.
 ///
 /// # Errors
 ///
@@ -381,8 +390,8 @@ pub fn split_opening(buffer: &[u8]) -> Result<Option<(&[u8], usize)>, Refusal> {
     if buffer[..common] != MAGIC[..common] {
         return Err(Refusal::NotTombolo);
     }
-    // `split_frame` finds no frame before all magic bytes have arrived, because nothing follows
-    // them yet.
+    // While the magic bytes are incomplete, the slice after them is empty, so `split_frame` returns
+    // `None`.
     let frame = split_frame(&buffer[common..], MAX_HELLO_FRAME)?;
     Ok(frame.map(|(frame, length)| (frame, MAGIC.len() + length)))
 }
@@ -404,7 +413,7 @@ pub fn decode_handshake(frame: &[u8], speaks: &RangeInclusive<u16>) -> Result<Ha
         ACCEPTED => Handshake::Accepted { nodes: read_nodes(reader.name_frame("accepted"))? },
         CONFIRM => Handshake::Confirm { nodes: read_nodes(reader.name_frame("confirm"))? },
         REFUSE => Handshake::Refuse(read_refusal(reader.name_frame("refuse"))?),
-        // The caller has the key, and decrypts the records.
+        // Leave the content encrypted. Only the caller has the key.
         SEALED => Handshake::Sealed { records: reader.name_frame("sealed").remainder().to_vec() },
         other => return Err(reader.unknown("kind", other).into()),
     };

@@ -1,8 +1,8 @@
 //! Proofs that a node knows the cluster's secret, without sending the secret.
 //!
-//! A proof is an HMAC of the handshake's transcript, with the secret as its key. The transcript
-//! includes the keys that both sides have chosen for this connection, so a recorded proof is
-//! useless on another connection.
+//! A proof is an HMAC of the handshake's *transcript*, the content of its first two messages, with
+//! the secret as the key. The transcript includes the keys that both sides have chosen for this
+//! connection, so a recorded proof is useless on another connection.
 
 use super::{Hello, Refusal, Welcome, write_hello, write_welcome};
 use hmac::{Hmac, KeyInit, Mac};
@@ -10,11 +10,13 @@ use sha2::Sha256;
 use std::fmt;
 use subtle::ConstantTimeEq;
 
-/// Argon2 cost of stretching a secret: KiB of memory, and number of passes. A processor can then
-/// try only a few dozen guesses per second. OWASP recommends this as the minimum for passwords.
+/// The cost parameters of Argon2 in [`Secret::stretched`]: KiB of memory, and number of passes.
+/// With these, a processor can try only a few dozen guesses of a secret per second. OWASP
+/// recommends them as the minimum for passwords.
 const STRETCHING: (u32, u32) = (19 * 1024, 2);
 
-/// An HMAC-SHA256 whose key is the secret.
+/// Shows that a node knows the cluster's secret, without revealing it: an HMAC-SHA256 of the
+/// handshake's first two messages, with the secret as the key.
 pub type Proof = [u8; 32];
 
 /// A secret that the nodes of a cluster share. `Debug` does not print it.
@@ -90,7 +92,8 @@ pub enum Role {
     Acceptor,
 }
 
-/// Computes the proof of `role` for the connection with these two messages.
+/// Computes the proof by which the side `role` shows that it knows `secret`. The proof is valid
+/// only for the connection that began with this `hello` and `welcome`.
 pub fn proof(secret: &Secret, role: Role, hello: &Hello, welcome: &Welcome) -> Proof {
     sign(secret, &transcript(role, hello, welcome))
 }

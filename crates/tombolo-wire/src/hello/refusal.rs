@@ -26,8 +26,8 @@ pub enum Refusal {
          use the address given as --listen of a Tombolo node (Redis clients use --resp)"
     )]
     NotTombolo,
-    /// One node does not speak the protocol version that the other writes. If a node speaks several
-    /// versions, the refusal reports the version nearest to that of the other node.
+    /// One node does not support the protocol version that the other uses. If a node supports
+    /// several versions, the refusal reports the one that is nearest to the other node's version.
     #[error(
         "the protocol versions differ: the refusing node speaks {ours}, the refused node \
          {theirs}; {}",
@@ -83,7 +83,8 @@ pub enum Refusal {
         /// Milliseconds since the other node was last seen.
         last_seen_millis_ago: u64,
     },
-    /// A newer process has the refused node's name.
+    /// The refused node is an outdated process: a process that started later has the same node
+    /// name.
     #[error(
         "a newer process with the name {name:?} is known, started at {}: the refused node must \
          stop; restart it if it is the one that should keep the name",

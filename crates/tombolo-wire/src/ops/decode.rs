@@ -23,17 +23,20 @@ use crate::leader::read_executed_request;
 use crate::read::{DecodeError, DecodeProblem, DecodeResult, FieldReader};
 use tombolo_core::{Dot, EntryRef, Incarnation, Millis, OpRef, TableId, Timestamp, WriteMeta};
 
-/// Bytes that each record counts towards the limit of [`decode_ops`], in addition to its key, value
-/// and dots.
+/// [`decode_ops`] limits the decoded size of a frame. Each record counts this many bytes towards
+/// that limit, in addition to its key, value and dots.
 const RECORD_BYTES: usize = 48;
 
-/// Largest number of records for which memory is reserved because a frame announces them.
+/// Memory is reserved in advance for at most this many records, because the count in a frame's
+/// header may be forged.
 const MAX_RESERVED: usize = 256;
 
 /// A frame of ops whose header is valid. [`decode_ops`] checks the rest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpsFrame<'a> {
     table: TableId,
+    /// Number of records in the frame.
+    ///
     /// Invariant: `1 <= records <= body.len()`, and the sequence number of the last record is at
     /// most `MAX_SEQ`.
     records: usize,
@@ -84,7 +87,8 @@ impl<'a> OpsFrame<'a> {
         self.records
     }
 
-    /// Returns the origin of the writes, if the sender only relays them.
+    /// Returns the node that made the writes, if the sender only passes them on. `None` if they are
+    /// the sender's own writes.
     pub fn relayed_for(&self) -> Option<Incarnation> {
         self.relayed_for
     }
@@ -103,7 +107,8 @@ pub struct OpsBuffer {
 /// previous record end.
 #[derive(Debug)]
 struct RecordExtent {
-    /// A record whose key is borrowed from the frame has no bytes in [`OpsBuffer::keys`].
+    /// The end of the record's key in [`OpsBuffer::keys`]. If the key is borrowed from the frame,
+    /// as for a string, it takes no bytes there, and this equals the previous record's end.
     key_end: usize,
     after_end: usize,
     replaces_end: usize,
@@ -112,11 +117,13 @@ struct RecordExtent {
     begins: u8,
 }
 
-/// The records of some frames, in their order.
+/// The records that [`decode_ops`] has decoded from some frames, in the order of their writing.
 #[derive(Debug)]
 pub struct DecodedOps<'a> {
     records: Vec<OpRef<'a>>,
-    /// Invariant: there is one extent for each record, and the first begins a commit.
+    /// The location and the flags of each record.
+    ///
+    /// Invariant: there is one extent for each record, and the first record begins a commit.
     extents: &'a [RecordExtent],
 }
 
@@ -150,8 +157,8 @@ impl DecodedOps<'_> {
         })
     }
 
-    /// Returns the smallest groups of records that a receiver may apply: each atomic commit, and
-    /// each other record by itself.
+    /// Returns the records in groups that a receiver must apply in one step each. An atomic commit
+    /// is one group. Each record of any other commit is a group of its own.
     pub fn transactions(&self) -> impl Iterator<Item = &[OpRef<'_>]> {
         self.commits().flat_map(|Commit { records, is_atomic }| {
             records.chunks(if is_atomic { records.len() } else { 1 })
@@ -161,8 +168,8 @@ impl DecodedOps<'_> {
 
 /// Decodes `frames` of the peer `from`.
 ///
-/// A frame may expand to `limit` bytes. Each record counts with its key, its value, 16 bytes for
-/// each dot that it names, and 48 bytes for its other fields.
+/// The decoded records of each frame may take at most `limit` bytes. Each record counts with its
+/// key, its value, 16 bytes for each dot that it names, and 48 bytes for its other fields.
 ///
 /// # Errors
 ///
@@ -204,8 +211,12 @@ pub fn decode_ops<'a>(
     Ok(DecodedOps { records, extents })
 }
 
-/// The state between two records of a frame. It mirrors that of the encoder, and refuses every
-/// choice that the encoder would not have made. So a frame has exactly one encoding.
+/// Decodes the records of one frame, and remembers the fields that a record may take over from the
+/// previous one.
+///
+/// The decoder tracks the same state as the encoder, and refuses every choice that the encoder
+/// would not have made, such as a timestamp that could have been left out. So a frame has exactly
+/// one encoding.
 struct FrameDecoder<'a, 'b> {
     reader: FieldReader<'a>,
     buffer: &'b mut OpsBuffer,
@@ -218,9 +229,10 @@ struct FrameDecoder<'a, 'b> {
     /// The [`BEGINS`] bits of the previous record.
     last_begins: u8,
     op_key: &'a [u8],
-    /// Number of records in the open op, or 0 before the first record.
+    /// Number of records in the current op (the run of records that share `op_key`), or 0 before
+    /// the first record.
     op_records: usize,
-    /// Number of bytes that were left in the frame when the open op began.
+    /// Number of unread bytes in the frame when the current op began.
     left_before_op: usize,
 }
 
@@ -280,7 +292,8 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         Ok(OpRef { key: self.op_key, entry, replaces: &[], after: &[], request })
     }
 
-    /// Reads a field if its `flag` is not 0.
+    /// Reads an optional field with `read`, if it is present. `flag` is the field's bit of the
+    /// record's flags, and is 0 if the field is absent.
     #[inline]
     fn optional<T>(
         &mut self,
@@ -299,7 +312,7 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         }
     }
 
-    /// Handles the [`BEGINS`] bits of the next record: either adds the record to the open op, or
+    /// Handles the [`BEGINS`] bits of the next record: either adds the record to the current op, or
     /// starts a new op and reads its key. `left_before` is the number of unread bytes before the
     /// record.
     #[inline]
@@ -328,7 +341,8 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         Ok(())
     }
 
-    /// Refuses a commit of a single record that is marked as atomic.
+    /// Checks the commit that has just ended. Refuses it if it has a single record and is marked as
+    /// atomic, because the encoder never marks such a commit.
     #[inline]
     fn end_commit(&self) -> DecodeResult<()> {
         match self.last_begins {
@@ -415,7 +429,8 @@ impl<'a, 'b> FrameDecoder<'a, 'b> {
         Ok(())
     }
 
-    /// Counts `bytes` towards the limit. Call this before allocating them.
+    /// Adds `bytes` to the decoded size of the frame, and fails if that size exceeds the limit.
+    /// Call this before allocating the bytes.
     #[inline]
     fn expand(&mut self, bytes: usize) -> DecodeResult<()> {
         self.expanded = self.expanded.saturating_add(bytes);

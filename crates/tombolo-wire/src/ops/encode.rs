@@ -8,8 +8,9 @@
 //! follow from the previous record. The lengths, the number of records and the checksum are filled
 //! in when the packet is finished.
 //!
-//! Invariants: the dots of a frame are consecutive, and a commit is never split between frames. So
-//! a frame that is full takes no further commit, but a single commit may exceed that size.
+//! Invariants: the dots of a frame are consecutive, and a commit is never split between frames. (A
+//! *commit* has the records of one transaction.) So the size limits of a frame only keep further
+//! commits out, and a single commit may exceed them.
 
 use super::{
     AFTER, CONFIG_VERSION, EXPIRES, HAS_VALUE, IN_COLLECTION, NEW_ATOMIC_COMMIT, NEW_COMMIT,
@@ -28,7 +29,7 @@ use tombolo_core::{Dot, Incarnation, OpRef, TableId, Timestamp};
 const FULL_RECORDS: u64 = 256;
 
 /// A further commit is accepted only if its first record keeps the packet within this many bytes. A
-/// larger packet might have to be sent in fragments.
+/// larger packet might have to be cut into fragments for sending.
 const FULL_BYTES: usize = 16 * 1024;
 
 /// Offset in the packet of the number of records, which follows the frame's length, kind and table.
@@ -44,21 +45,23 @@ const COUNT_AT: usize = PACKET_HEAD + LENGTH_BYTES + 1 + 8;
 pub struct OpsEncoder {
     table: TableId,
     kind: u8,
-    /// The packet, without its lengths, its checksum and the number of its records.
+    /// The packet so far. Its lengths, its checksum and the number of its records are placeholders
+    /// until `finish` fills them in.
     bytes: Vec<u8>,
     /// Number of records in `bytes`. While it is 0, all fields except `table` and `kind` are stale.
     records: u64,
     next_dot: Dot,
     last_timestamp: Timestamp,
     last_config_version: u8,
-    /// Offset of the flags of the open commit's first record.
+    /// Offset in `bytes` of the flags of the current commit's first record. `end_commit` marks the
+    /// commit as atomic there.
     commit_start: usize,
-    /// Number of records in the open commit, or 0 if there is none.
+    /// Number of records that were added since the last `end_commit`.
     commit_records: usize,
     last_op: OpExtent,
 }
 
-/// The location of an op in the packet.
+/// The location in the packet of an op, which is a run of records that share one key.
 #[derive(Default, Debug)]
 struct OpExtent {
     start: usize,
@@ -115,7 +118,8 @@ impl OpsEncoder {
             && self.bytes.len() + size <= FULL_BYTES
     }
 
-    /// Appends a record to the open commit, or begins a commit with it.
+    /// Appends a record to the current commit. After [`end_commit`](Self::end_commit), the record
+    /// begins a new commit.
     ///
     /// # Panics
     ///
@@ -192,7 +196,9 @@ impl OpsEncoder {
         self.last_config_version = 0;
     }
 
-    /// Returns the `BEGINS` bits for the next record, which belongs to `key`.
+    /// Decides whether the next record continues the current op, begins a new op, or begins a new
+    /// commit, and returns the `BEGINS` bits that say so. `key` is the record's key as clients know
+    /// it, such as the name of its hash.
     #[inline]
     fn boundary_before(&self, key: &[u8]) -> u8 {
         if self.commit_records == 0 {
@@ -215,11 +221,12 @@ impl OpsEncoder {
             | flag(AFTER, !record.after.is_empty())
     }
 
-    /// Ends the open commit, if there is one. With `is_atomic`, the readers of a receiver see all
-    /// of its records at once.
+    /// Ends the current commit, if it has any records. With `is_atomic`, readers on the receiving
+    /// node will see all of its records at once.
     #[inline]
     pub fn end_commit(&mut self, is_atomic: bool) {
-        // A single record is atomic anyway, and a receiver applies it faster without a batch.
+        // A single record is atomic anyway. Leave it unmarked, so that the receiver can apply it
+        // without the cost of an atomic batch.
         if std::mem::take(&mut self.commit_records) > 1 && is_atomic {
             self.bytes[self.commit_start] |= NEW_ATOMIC_COMMIT;
         }
@@ -229,7 +236,8 @@ impl OpsEncoder {
     /// packet above [`LARGE_PACKET`] is returned as owned, so that links can share it without a
     /// copy.
     ///
-    /// If a commit is still open, because its writer has panicked, it ends as an atomic one.
+    /// If `end_commit` was not called for the last records, because their writer has panicked, they
+    /// are sent as an atomic commit.
     pub fn finish(&mut self) -> Cow<'_, [u8]> {
         self.end_commit(true);
         let records = std::mem::take(&mut self.records);
@@ -271,7 +279,9 @@ fn write_rare_fields(out: &mut Vec<u8>, record: &OpRef<'_>, rare: u8) {
     write_nonempty_dots(out, record.after, record.entry.dot);
 }
 
-/// Writes a list of dots for the record with the dot `own`, or nothing if the list is empty.
+/// Writes a list of dots that belongs to the record with the dot `own`, or nothing if the list is
+/// empty. An earlier dot of the same origin is written as its distance from `own`. Any other dot is
+/// written as 0, followed by the entire dot.
 #[inline]
 fn write_nonempty_dots(out: &mut Vec<u8>, dots: &[Dot], own: Dot) {
     if dots.is_empty() {

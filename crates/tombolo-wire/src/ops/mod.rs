@@ -17,8 +17,9 @@
 //!   must see all of its records at once.
 //! - An *op* has the consecutive records of a commit that belong to one key, and names that key
 //!   once.
-//! - A *record* has its role and name, its value, the dots that it replaces, and only those other
-//!   fields that differ from their defaults.
+//! - A *record* has its value, the dots that it replaces, and only those other fields that differ
+//!   from their defaults. A record of a collection also has a *role*, one byte that says what kind
+//!   of record it is, and a *name*, such as the name of a field.
 //!
 //! A sender fills an [`OpsEncoder`]. A receiver finds the table with [`OpsFrame::parse`], and
 //! [`decode_ops`] returns the records, each as the [`OpRef`](tombolo_core::OpRef) that the sender's
@@ -48,7 +49,9 @@ use tombolo_core::Dot;
 /// Frame kind of the sender's own ops.
 pub(crate) const OPS: u8 = 1;
 
-/// Frame kind of ops that the sender relays for another node. The header ends with their origin.
+/// Frame kind of ops that another node has made, and that the sender passes on. For example, a
+/// follower passes its leader's ops to a node without a link to the leader. The header ends with
+/// the origin of the ops.
 pub(crate) const RELAYED_OPS: u8 = 24;
 
 /// Mask of the two lowest bits of a record's flags. They say if the record continues the current
@@ -62,7 +65,8 @@ const NEW_ATOMIC_COMMIT: u8 = 3;
 
 /// The record has a value, which may be empty. Without this flag, the record is a delete.
 const HAS_VALUE: u8 = 4;
-/// The record belongs to a collection, so it has a role and a name.
+/// The record belongs to a collection. It then has a role (one byte for the kind of record) and a
+/// name within the collection, such as the name of a hash field.
 const IN_COLLECTION: u8 = 8;
 /// The record lists the dots of the versions that it overwrites.
 const REPLACES: u8 = 16;
@@ -74,25 +78,29 @@ const EXPIRES: u8 = 64;
 const RARE: u8 = 128;
 
 const RESOLUTION: u8 = 1;
-/// The record's configuration version is sent. Without this flag, it is that of the previous
-/// record.
+/// The record's configuration version is sent: the number of times that the table had been altered
+/// before the write. Without this flag, the version is that of the previous record.
 const CONFIG_VERSION: u8 = 2;
 const OWNER: u8 = 4;
 const ORIGINAL: u8 = 8;
-/// The record names the forwarded request that it executes.
+/// The write has executed a request that was forwarded to the leader. The record carries the
+/// request's id and result, so that a retry is not executed twice.
 const REQUEST: u8 = 16;
-/// The record lists dots that the receiver should apply before it.
+/// The record lists writes of other origins that it depends on, and that the receiver should apply
+/// first (rule "Catching up").
 const AFTER: u8 = 32;
 const ALL_RARE: u8 = RESOLUTION | CONFIG_VERSION | OWNER | ORIGINAL | REQUEST | AFTER;
 
-/// The receiver may have to copy at most this many bytes of repeated keys for each byte of an op.
+/// An op sends its key once, but the receiver copies the key for each record. These copies may take
+/// about this many times the encoded size of the op; see [`may_continue_op`].
 const MAX_KEY_EXPANSION: usize = 16;
 
 /// The first bytes of the key of every record that belongs to a collection.
 const SUBKEY_PREFIX: [u8; 3] = [0xff, b'T', 0xff];
 
-/// In a record's key, a collection key of this length or more has this byte as its length, followed
-/// by the true length as a big-endian `u32`.
+/// The key of a collection's record contains the collection's key, preceded by its length in one
+/// byte. For a length of 255 or more, that byte has this value, and the true length follows as a
+/// big-endian `u32`.
 const LONG_KEY: u8 = u8::MAX;
 
 /// Returns true if an op that has `records` records in `op_bytes` bytes may take another record.
@@ -105,9 +113,10 @@ fn may_continue_op(key_bytes: usize, records: usize, op_bytes: usize) -> bool {
     records.saturating_mul(key_bytes) <= op_bytes.saturating_mul(MAX_KEY_EXPANSION)
 }
 
-/// Returns how many writes `dot` lies before `own`, or 0 if `dot` is not an earlier dot of the same
-/// origin. Most writes replace a write of their own node, and the distance takes fewer bytes than
-/// the dot.
+/// Returns how many writes `dot` lies before `own`, the dot of the record that names it. For
+/// example, A.5 lies 2 before A.7. Returns 0 if `dot` is not an earlier dot of the same origin.
+///
+/// Most writes replace a write of their own node, and the distance takes fewer bytes than the dot.
 #[inline]
 fn distance(dot: Dot, own: Dot) -> u64 {
     if dot.origin == own.origin { own.seq.saturating_sub(dot.seq) } else { 0 }
@@ -121,7 +130,8 @@ struct SubkeySuffix<'a> {
     name: &'a [u8],
 }
 
-/// The key of a record, in pieces.
+/// The key of a record, split into the key that clients use and the part that identifies the record
+/// within that key.
 #[derive(Clone, Copy)]
 struct RecordKey<'a> {
     /// The key that clients use, such as the name of a hash.
@@ -152,7 +162,8 @@ impl<'a> RecordKey<'a> {
 }
 
 impl SubkeySuffix<'_> {
-    /// Appends the key of this record of the collection `key`, which must be shorter than 4 GiB.
+    /// Appends the entire key of a record to `out`: the record with this suffix in the collection
+    /// `key`. This is the inverse of [`RecordKey::split`]. `key` must be shorter than 4 GiB.
     #[inline]
     fn join(self, key: &[u8], out: &mut Vec<u8>) {
         let short = u8::try_from(key.len()).unwrap_or(LONG_KEY);
