@@ -19,7 +19,8 @@
 
 use std::io::{self, BufRead, Read};
 
-/// Longest line that is accepted, because any program may listen at an address.
+/// Maximum length of a reply's line, in bytes. The program at the other end may not be a Redis
+/// server, and may never end its line.
 const MAX_LINE_BYTES: u64 = 1 << 20;
 /// Deepest nesting of arrays that is accepted.
 const MAX_DEPTH: usize = 32;

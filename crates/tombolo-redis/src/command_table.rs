@@ -34,12 +34,14 @@ type Digest = [u64; 2];
 /// One slot of the hash table `CommandTable::index`.
 #[derive(Clone, Copy)]
 struct Slot {
-    /// The [digest](digest_of) of the command's name.
+    /// The [digest](digest_of) of the command's name: its first and last eight bytes, without
+    /// regard to case.
     digest: Digest,
-    /// The number of the command, or [`EMPTY_SLOT`].
+    /// The command's index in `CommandTable::specs`, or [`EMPTY_SLOT`].
     number: u16,
-    /// The length of the name, if the digest and the length alone identify it. That is the case for
-    /// names of up to 16 letters, so their lookup needs no comparison of strings.
+    /// The length of the name, if the digest and the length together identify the name. That is the
+    /// case for names of up to 16 letters, because the digest contains all of them. Their lookup
+    /// then needs no comparison of strings.
     unique_length: Option<u8>,
 }
 

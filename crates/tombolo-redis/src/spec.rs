@@ -60,7 +60,8 @@ pub const FLUSHES: u16 = 1 << 11;
 /// Flag: the command only removes data. A node at its memory limit must still run it, because that
 /// is how a client frees memory.
 pub const REMOVES: u16 = 1 << 12;
-/// Flag: the command reads the clock of the selected table, but none of its keys.
+/// Flag: the command reads the time by which the selected table expires its keys, as `TIME` does,
+/// but reads no key.
 pub const READS_TIME: u16 = 1 << 13;
 /// Flag: the command wraps another, as in `TOMBOLO WITH id SET k v`. The inner command begins at
 /// position [`WRAPPER_ARG_COUNT`], and ACL permissions are checked for the inner command.
@@ -100,7 +101,7 @@ pub struct Spec {
     /// Finds keys whose positions depend on the options, such as those after `STREAMS` in `XREAD`.
     find_keys: Option<fn(Args<'_>) -> Range<usize>>,
     /// Returns the distance between two keys in the range that `numkeys_index` or `find_keys`
-    /// gives.
+    /// gives: 1 if the keys follow each other, and 2 if each key is followed by a value.
     key_step: fn(Args<'_>) -> usize,
     /// The options that name a destination key; see [`Spec::stores`].
     store: Option<StoreOptions>,
@@ -108,9 +109,11 @@ pub struct Spec {
     needs: KeyAccess,
     needs_on_all: Option<fn(Args<'_>) -> Option<Access>>,
     scope: Option<fn(Args<'_>) -> Scope>,
-    /// Overrides the route that follows from the flags.
+    /// Decides from the arguments whether the leader must run the command. With `None`, the flags
+    /// decide.
     route: Option<fn(Args<'_>) -> Route>,
-    /// Returns the wait queue that the command competes with; see [`Spec::takes_from`].
+    /// For a command that takes elements: returns the name of the queue of blocked clients that
+    /// must go first; see [`Spec::takes_from`].
     wait_queue: Option<fn(Args<'_>) -> &[u8]>,
     pub(crate) split_removal: Option<SplitRemovalFn>,
     /// For a command of the server: writes the reply when a script calls it. `None` if scripts must
@@ -274,8 +277,9 @@ impl Spec {
         Spec { scope: Some(scope), ..self }
     }
 
-    /// Makes the route depend on the arguments. For example, `SET k v NX` needs the leader, but
-    /// `SET k v` does not. `route` also gets invalid options, and must not panic on them.
+    /// Lets the arguments decide on which node the command runs. For example, `SET k v NX` needs
+    /// the leader, but `SET k v` does not. `route` also gets invalid options, and must not panic on
+    /// them.
     pub(crate) const fn routed_by(self, route: fn(Args<'_>) -> Route) -> Spec {
         Spec { route: Some(route), ..self }
     }
@@ -291,8 +295,9 @@ impl Spec {
         self.takes_from(|_| &[])
     }
 
-    /// Like [`Spec::takes_elements`], but competes only with the [wait queue](Wait::queue) whose
-    /// name `wait_queue` returns. An empty name stands for all queues of the key.
+    /// Like [`Spec::takes_elements`], but the command lets only the blocked clients of one [wait
+    /// queue](Wait::queue) go first. `wait_queue` returns that queue's name, such as the consumer
+    /// group of an `XREADGROUP`. An empty name stands for all queues of the key.
     pub(crate) const fn takes_from(self, wait_queue: fn(Args<'_>) -> &[u8]) -> Spec {
         Spec { wait_queue: Some(wait_queue), ..self }
     }
@@ -383,7 +388,8 @@ impl Spec {
         (blocking.parse_wait)(args)
     }
 
-    /// Returns the name of the [wait queue](Wait::queue) whose clients the command competes with.
+    /// Returns the name of the [queue of blocked clients](Wait::queue) whose elements the command
+    /// might take, and that must therefore go first. An empty name stands for all queues of a key.
     /// `None` if the command takes no elements.
     pub(crate) fn wait_queue<'a>(&self, args: Args<'a>) -> Option<&'a [u8]> {
         self.wait_queue.map(|wait_queue| wait_queue(args))
@@ -676,7 +682,8 @@ pub(crate) type ParseWait = fn(Args<'_>) -> Result<Option<Wait<'_>>, Failure>;
 /// command blocks.
 pub(crate) type EmptyReplyFn = fn(&mut ReplyBuffer);
 
-/// Number of elements that one chunk of a large removal removes.
+/// A removal that does not fit into memory is divided into several transactions, called chunks.
+/// Each chunk removes this many elements.
 pub(crate) const REMOVAL_CHUNK_LEN: usize = 2_048;
 
 /// Splits a removal into its first chunk and the rest, given the current state of its key.
@@ -701,22 +708,25 @@ pub struct Wait<'a> {
     pub queue: Option<&'a [u8]>,
     /// `Some` for `XREADGROUP … CLAIM`, which can also succeed because time has passed.
     pub claim: Option<ClaimWait>,
-    /// Returns true if the local copy of the table suggests that another attempt can succeed. This
-    /// saves requests to the leader. The last parameter is `keys`.
+    /// Returns true if this node's copy of the table suggests that another attempt can succeed, for
+    /// example because the list now has an element. Checking this first saves useless requests to
+    /// the leader. The function's last parameter is the field `keys`.
     pub may_succeed: fn(&mut Transaction<'_>, Args<'_>, Range<usize>) -> bool,
     /// Rewrites the command for all further attempts, if an argument refers to the current state.
     /// For example, the `$` of `XREAD` becomes the stream's current last id.
     pub pin: Option<fn(&mut Transaction<'_>, Args<'_>) -> Command>,
 }
 
-/// The wait of `XREADGROUP` with `CLAIM` for a pending entry to become idle.
+/// What a blocked `XREADGROUP … CLAIM` also waits for: a pending entry that has been idle for long
+/// enough to be claimed.
 #[derive(Clone, Copy)]
 pub struct ClaimWait {
     /// Milliseconds after its last delivery from which an entry may be claimed.
     pub min_idle: u64,
-    /// Returns the earliest cluster time at which the command can claim an entry that this copy of
-    /// the table has, in milliseconds since the Unix epoch. `None` if no entry is pending. Looks at
-    /// all pending entries of the group.
+    /// Returns the earliest time at which the command can claim one of the group's pending entries,
+    /// according to this node's copy of the table. The time is by the cluster's clock, in
+    /// milliseconds since the Unix epoch. `None` if no entry is pending. The function visits all
+    /// pending entries of the group.
     pub next_idle: fn(&mut Transaction<'_>, Args<'_>) -> Option<u64>,
 }
 

@@ -71,7 +71,8 @@ pub struct Selector {
 }
 
 impl Default for Selector {
-    /// A selector that allows nothing. It is valid in all databases, as in Redis.
+    /// A selector that allows no command, key or channel. As in Redis, it is not limited to
+    /// particular databases.
     fn default() -> Selector {
         Selector {
             commands: CommandRules::default(),
@@ -116,8 +117,8 @@ impl Selector {
 
     fn add(&mut self, rule: &[u8], table: &CommandTable) -> Result<(), RuleError> {
         match rule {
-            // In `+command|argument`, the argument must not end with a parenthesis, for the same
-            // reason as in `checked_pattern`.
+            // In `+command|argument`, the argument must not end with a parenthesis. Rules are
+            // stored as text, where that parenthesis would end the selector too early.
             [b'+', .., b')'] => Err(RuleError::Parenthesis),
             [b'+', command @ ..] => self.commands.add(true, command, table),
             [b'-', command @ ..] => self.commands.add(false, command, table),
@@ -351,7 +352,8 @@ pub struct Request<'a> {
 pub enum Denied {
     /// The user must not run the command at all.
     Command,
-    /// The command could show or change keys that it does not name.
+    /// The command could read or change keys that it does not name, as `SORT k BY weight_*` can,
+    /// and the user lacks that permission on all keys.
     AllKeys,
     /// The command accesses a table that the user must not use.
     Database,
@@ -486,7 +488,8 @@ impl Target {
         }
     }
 
-    /// True if a rule with this target completely overrides a rule with the target `old`.
+    /// True if a rule with this target makes an earlier rule with the target `old` irrelevant. For
+    /// example, `-config` replaces `+config|get`.
     fn replaces(&self, old: &Target) -> bool {
         match (self, old) {
             (Target::Command(name), Target::Command(old) | Target::Argument(old, _)) => {
@@ -703,8 +706,8 @@ mod tests {
     }
 
     proptest! {
-        /// Compares the rules with Redis's model, in which each rule turns one switch for each
-        /// command on or off.
+        /// Compares the rules with a simple model of Redis: each command has a switch, and each
+        /// rule turns the switches of its commands on or off.
         #[test]
         fn rules_do_what_one_switch_for_each_command_does(
             rules in proptest::collection::vec(rule(), 0..12)

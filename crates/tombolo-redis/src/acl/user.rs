@@ -57,8 +57,8 @@ pub enum RulesError {
 }
 
 impl RulesError {
-    /// Returns the error text without the rule, which may contain a password. A rule with an
-    /// unknown command is kept.
+    /// Returns the error text without the offending rule, because the rule may contain a password.
+    /// The rule is shown only if the error is an unknown command or category.
     pub fn without_secret(&self) -> String {
         match self {
             RulesError::Rule { rule, error: error @ RuleError::Unknown } => {
@@ -221,7 +221,8 @@ impl User {
         for selector in self.selectors() {
             match selector.check(request) {
                 Ok(()) => return Ok(()),
-                // The reason comes from the selector that allows most of the command, as in Redis.
+                // Report the reason of the selector that got furthest in its checks, as Redis does.
+                // For example, a denied key is reported rather than a denied command.
                 Err(denied) => closest = closest.max(denied),
             }
         }
@@ -248,8 +249,8 @@ impl User {
         let valid = self.selectors().filter(|selector| selector.allows_table(table, database));
         let texts =
             valid.map(|it| [&b"("[..], &it.in_any_database().describe()[..], b")"].concat());
-        // `off` keeps the text from being empty, which would mean "unrestricted", if no selector
-        // applies.
+        // Begin with `off`, a rule that grants nothing. If no selector applies to the table, the
+        // text would otherwise be empty, which means "unrestricted".
         std::iter::once(b"off".to_vec()).chain(texts).collect::<Vec<_>>().join(&b' ')
     }
 
@@ -273,7 +274,7 @@ impl User {
         &self.root
     }
 
-    /// The selectors in parentheses.
+    /// The additional selectors, which the user's rules have in parentheses, such as `(~b* +set)`.
     pub fn others(&self) -> &[Selector] {
         &self.others
     }

@@ -73,8 +73,9 @@ fn set_bit(value: &mut [u8], index: usize, bit: bool) {
     }
 }
 
-/// Returns the length of a string, or 0 if the transaction creates no notifications. Redis also
-/// notifies of a write that changes no bit, if the string has grown.
+/// Returns the length of a string, so that the caller can tell whether its write makes the string
+/// grow. Redis sends a keyspace notification for such a write even if no bit changes. Returns 0
+/// without a lookup if the transaction creates no notifications.
 fn length_if_announcing(txn: &mut Transaction<'_>, key: &[u8]) -> usize {
     let length = |text: Option<StringValue<'_>>| text.map_or(0, |text| text.bytes().len());
     if txn.is_announcing() { txn.string_part(key, |_| 0, length).unwrap_or(0) } else { 0 }
@@ -175,8 +176,8 @@ fn bitpos(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     // Check the arguments first, so that wrong ones are an error even if the key is missing.
     find_bit(&[], wanted, args, drop)?;
     let meter = txn.meter().cloned();
-    // The search usually ends early, so charge the meter afterwards, and only for the bits that
-    // were searched.
+    // The search usually ends early. So count its work against the transaction's limit afterwards,
+    // and only for the bits that were searched.
     let charge = |bits: usize| meter.iter().for_each(|meter| _ = meter.spend(bits as u64 / 64));
     reply.integer(txn.string_part(
         args.at(1),
@@ -443,8 +444,9 @@ fn bitfield(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) 
 }
 
 /// Applies the operations to a string that is long enough for them, and writes their replies.
-/// Returns true if subscribers must be notified: a value has changed, or the string `has_grown` and
-/// a write has succeeded.
+///
+/// Returns true if the command needs a keyspace notification. That is the case if an integer has
+/// changed, or if the caller has lengthened the string (`has_grown`) and any write has succeeded.
 fn apply_operations(
     operations: Vec<FieldOperation>,
     value: &mut [u8],

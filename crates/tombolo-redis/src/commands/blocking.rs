@@ -19,7 +19,8 @@ use crate::spec::{BlockingCommand, EmptyReplyFn, Executed, ParseWait, Run, Wait}
 /// Result of the function of a blocking command.
 pub(super) type BlockingResult = Result<Executed, Failure>;
 
-/// Builds the last argument of a blocking command's entry, where other commands have `Data(…)`.
+/// Builds the [`Run`] of a blocking command, for its entry in the command table. Other commands
+/// have `Data(…)` in that place.
 pub(super) const fn blocking(
     run: fn(&mut Transaction<'_>, Args<'_>, &mut ReplyBuffer) -> BlockingResult,
     parse_wait: ParseWait,
@@ -28,18 +29,20 @@ pub(super) const fn blocking(
     Run::Blocking(BlockingCommand { run, parse_wait, empty_reply })
 }
 
-/// Parses the wait for the arguments `key [key ...] timeout`, as in `BLPOP`.
+/// Parses the keys and the timeout of a command with the arguments `key [key ...] timeout`, such as
+/// `BLPOP`.
 pub(super) fn wait_for_all_keys(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
     wait_for_element(1..args.len() - 1, args.at(args.len() - 1))
 }
 
-/// Parses the wait for the arguments `source destination ... timeout`, as in `BLMOVE`. The command
-/// waits only for its source.
+/// Parses the key and the timeout of a command with the arguments `source destination ... timeout`,
+/// such as `BLMOVE`. The command waits only for its source.
 pub(super) fn wait_for_source(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
     wait_for_element(1..2, args.at(args.len() - 1))
 }
 
-/// Parses the wait for the arguments `timeout numkeys key [key ...] ...`, as in `BLMPOP`.
+/// Parses the keys and the timeout of a command with the arguments
+/// `timeout numkeys key [key ...] ...`, such as `BLMPOP`.
 pub(super) fn wait_for_counted_keys(args: Args<'_>) -> Result<Option<Wait<'_>>, Failure> {
     wait_for_element(3..parse_keys(args, 2)?.1, args.at(1))
 }
@@ -73,8 +76,8 @@ fn has_elements(txn: &mut Transaction<'_>, args: Args<'_>, mut keys: Range<usize
     keys.any(|key| matches!(txn.type_of(args.at(key)), Some(Some(List | SortedSet))))
 }
 
-/// Counts the elements of `key` that the clients in the named wait queue could take, up to `max`.
-/// For a stream, these are the entries that the consumer group `queue` has not delivered yet.
+/// Counts the elements of `key` that its blocked clients could take, up to `max`. For a stream,
+/// these are the entries that the consumer group with the name `queue` has not delivered yet.
 pub(crate) fn count_available(
     txn: &mut Transaction<'_>,
     key: &[u8],

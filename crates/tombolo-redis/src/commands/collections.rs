@@ -72,7 +72,8 @@ impl<'a> ScanOptions<'a> {
     }
 }
 
-/// The glob pattern of a scan or of `KEYS`. Matching is charged to the transaction's meter.
+/// The glob pattern of a scan or of `KEYS`. Matching can be slow, so it counts against the
+/// transaction's limit of work.
 pub(super) struct ScanPattern<'p> {
     matcher: Option<Matcher<'p>>,
     meter: Option<Meter>,

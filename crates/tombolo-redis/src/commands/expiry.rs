@@ -44,7 +44,8 @@ impl ExpiryUnit {
         }
     }
 
-    /// Parses a client's `time` as an expiry. Refuses times of 0 and below, as SET does.
+    /// Parses a client's `time` in this unit, and converts it to the moment of expiry. Refuses
+    /// times of 0 and below, as `SET` does.
     pub(super) fn parse_positive(
         self,
         time: &[u8],

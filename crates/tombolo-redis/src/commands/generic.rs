@@ -394,12 +394,14 @@ fn randomkey(txn: &mut Transaction<'_>, _: Args<'_>, reply: &mut ReplyBuffer) ->
 //
 // These move a value between servers, in the format of Redis's data files.
 //
-// RESTORE never reads the collection that it writes, so a long run can build the collection's pages
-// without the table's lock. Its option APPEND, which Redis lacks, lets `tombolo import` send a
-// large collection in pieces (`rdb/splitter.rs`).
+// RESTORE never reads the collection that it writes. So when a large RESTORE runs on a thread of
+// its own, it can pack the elements into the store's format without the table's lock. Its option
+// APPEND, which Redis lacks, lets `tombolo import` send a large collection in pieces
+// (`rdb/splitter.rs`).
 
-/// Size of a collection's dump from which `RESTORE` skips its short run, in bytes. That run would
-/// probably exceed its allowance, and be undone.
+/// Size in bytes from which `RESTORE` does not even try to restore a collection on a thread that
+/// serves other clients. Such an attempt would probably reach its work limit and be undone. The
+/// command fails with `NeedsLongRun` at once, and is repeated on a thread that may block.
 const MIN_LONG_DUMP_BYTES: usize = 32 << 10;
 
 fn dump(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
@@ -408,8 +410,8 @@ fn dump(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> C
     Ok(())
 }
 
-/// Without `REPLACE`, the key must be missing, which only the leader can guarantee. The leader also
-/// runs every write to a stream.
+/// Decides whether a `RESTORE` needs the leader. Without `REPLACE` it does, because the key must be
+/// missing, which only the leader can guarantee. The leader also runs every write to a stream.
 fn restore_route(args: Args<'_>) -> Route {
     let is_stream = || args.get(3).and_then(rdb::type_of_dump) == Some(rdb::Type::Stream);
     if args.has_option(4, "replace") && !is_stream() { Route::Write } else { Route::Leader }
@@ -452,8 +454,9 @@ fn restore(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -
     Ok(())
 }
 
-/// Decodes a dump directly into the transaction. The meter stops a dump that expands to too many
-/// elements. Unless the command `appends`, the caller has deleted the key.
+/// Decodes a dump directly into the transaction. If the dump expands to too many elements, the
+/// transaction's limit of work stops it. Unless `appends` is set, the caller must have deleted the
+/// key.
 fn restore_value(
     txn: &mut Transaction<'_>,
     key: &[u8],
@@ -461,8 +464,8 @@ fn restore_value(
     appends: bool,
 ) -> CommandResult {
     let now = millis(txn.now());
-    // Open the collection once, at its first item, which tells its type. Opening it again for each
-    // item would copy it.
+    // Get the transaction's handle for writing the collection only once, at the first item, which
+    // tells the type. Getting a handle for each item would copy the collection.
     let meter = txn.meter().cloned();
     let mut unopened = Some(txn);
     let mut open = None;
@@ -805,7 +808,8 @@ fn sort_ro(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -
     }
 }
 
-/// Patterns of BY and GET build key names from the elements, so they can read any key.
+/// Returns the ACL permission that a `SORT` needs on all keys. A pattern of `BY` or `GET` with a
+/// `*` builds key names from the elements, so it can read any key.
 fn sort_access_to_all(args: Args<'_>) -> Option<Access> {
     let mut patterns = StoreOptions { from: 2, options: &["by", "get"] }.positions(args);
     patterns.any(|index| args.at(index).contains(&b'*')).then_some(Access::READ)

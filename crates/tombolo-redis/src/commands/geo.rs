@@ -285,7 +285,8 @@ enum Shape {
 }
 
 impl Shape {
-    /// The members of a sorted set that may be inside, in the order of their scores.
+    /// Returns the members of a sorted set that may lie within this shape around `centre`, in the
+    /// order of their scores. The caller must still check each one.
     fn candidates(self, centre: Position, members: &Elements) -> impl Iterator<Item = Element<'_>> {
         let squares = match self {
             Shape::Circle { radius } => centre.squares_around(radius, radius),
@@ -295,7 +296,8 @@ impl Shape {
         squares.into_iter().flat_map(move |(first, end)| members.range(rank(first)..rank(end)))
     }
 
-    /// The distance to the centre, if the position is inside.
+    /// Returns the distance of `position` from `centre` in metres, or `None` if the position is
+    /// outside of this shape.
     fn distance(self, centre: Position, position: Position) -> Option<f64> {
         let distance = centre.distance(position);
         let is_inside = match self {
@@ -324,7 +326,8 @@ struct GeoSearch<'a> {
     with_distance: bool,
     with_hash: bool,
     with_position: bool,
-    /// Key for the result, and true if the distances are to be its scores.
+    /// The key under which the result is stored, and true if the stored scores are the distances
+    /// (`STOREDIST`).
     store: Option<(&'a [u8], bool)>,
     /// The name of the keyspace notification if the result is stored.
     event: &'static str,

@@ -273,7 +273,7 @@ const NO_EXPIRY: i64 = -1;
 /// The latest expiry that Redis allows for a field, in Unix milliseconds.
 const MAX_FIELD_EXPIRY: u64 = (1 << 46) - 1;
 
-/// The options that may stand behind the fields, as well as before them.
+/// The options that a client may put after the `FIELDS` block, as well as before it.
 const TRAILING_OPTIONS: &str = "nx xx gt lt fnx fxx ex px exat pxat keepttl persist";
 
 /// Parses `FIELDS count field …`, which begins at position `from` and ends the command.
@@ -295,8 +295,8 @@ fn options_and_fields(
     Ok([args.from(from).take(before).chain(args.from(end)).collect(), fields])
 }
 
-/// Parses the `FIELDS` block at position `from`. Returns its arguments, and the position after it.
-/// A further argument there must be one for which `may_follow` is true.
+/// Parses the `FIELDS` block at position `from`. Returns the block's arguments, and the position
+/// after the block. If another argument follows the block, `may_follow` must return true for it.
 fn split_fields(
     args: Args<'_>,
     from: usize,
@@ -336,8 +336,8 @@ fn parse_time(
         .ok_or_else(|| Failure::ExpireTime(args.name()))
 }
 
-/// Announces a change of the fields' expiry: `hexpire` for a new time, `hdel` for a time in the
-/// past, and `hpersist` for `None`.
+/// Creates the keyspace notification for a change of the fields' expiry: `hexpire` for a time in
+/// the future, `hdel` for a time in the past, and `hpersist` for `None`.
 fn announce_expiry(txn: &mut Transaction<'_>, key: &[u8], when: Option<SystemTime>) {
     let name = when.map_or("hpersist", |when| if when <= txn.now() { "hdel" } else { "hexpire" });
     txn.announce(b'h', name, key);

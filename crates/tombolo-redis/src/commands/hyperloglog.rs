@@ -56,8 +56,8 @@ const SPARSE_LENGTH: usize = 3_000;
 /// Marks the cached count as not valid, in the last byte of the header.
 const STALE: u8 = 0x80;
 
-/// The index of a register, and its value: the longest run of trailing zeros among its hashes, plus
-/// one.
+/// One of the counters of a HyperLogLog, as its index and its value. The value is the longest run
+/// of trailing zero bits among the hashes that have selected this register, plus one.
 type Register = (u16, u8);
 
 /// The registers of a HyperLogLog that are not 0, by ascending index.
@@ -142,8 +142,8 @@ impl Registers {
         sum(&self.0) > before
     }
 
-    /// The estimate of Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog
-    /// sketches", 2017.
+    /// Estimates the number of distinct elements, by the method of Otmar Ertl, "New cardinality
+    /// estimation algorithms for HyperLogLog sketches", 2017.
     fn count(&self) -> u64 {
         let max = (64 - INDEX_BITS) as usize;
         let mut histogram = vec![0_u32; max + 2];
@@ -165,7 +165,8 @@ fn header(encoding: u8) -> Vec<u8> {
     [&b"HYLL"[..], &[encoding], &[0; HEADER - 6], &[STALE]].concat()
 }
 
-/// Returns the registers of a string if it is dense.
+/// If the string has the dense encoding, with six bits for each register, returns its bytes after
+/// the header.
 fn as_dense(value: &[u8]) -> Option<&[u8]> {
     let is_dense = value.len() == DENSE_LENGTH && value.starts_with(b"HYLL") && value[4] == DENSE;
     is_dense.then(|| &value[HEADER..])

@@ -23,7 +23,8 @@ use crate::{
     },
 };
 
-/// The shortest and the longest term of a lease, in milliseconds.
+/// The shortest and the longest *term* of a lease, in milliseconds. The term is the time for which
+/// a lease lasts unless it is renewed.
 const TERM_RANGE_MILLIS: [i64; 2] = [100, 365 * 86_400_000];
 
 /// The commands that `TOMBOLO WITH` accepts: those that can write under a lease, or remove what was

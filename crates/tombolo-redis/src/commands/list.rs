@@ -3,8 +3,8 @@
 //! Each element is a record of its own. Its *name* encodes its position, and stays the same when
 //! other elements come and go. So a command that works by index or by value, such as `LSET` or
 //! `LREM`, takes two steps. It finds the names in a snapshot of the list, drops the snapshot, and
-//! then changes the elements by name. A write would have to copy the pages that a live snapshot
-//! shares.
+//! then changes the elements by name. The snapshot is dropped first because it shares the list's
+//! memory, which a write would otherwise have to copy.
 //!
 //! Concurrent pushes merge, so they need no leader in an `eventual` table. Pops do, so that no
 //! element is returned twice.
@@ -184,7 +184,8 @@ fn element(list: &Elements, index: i64) -> Option<Element<'_>> {
     list.range(ranks).next().filter(|_| is_inside)
 }
 
-/// Returns the name of an element, so that the list's snapshot can be dropped before a write.
+/// Returns a copy of an element's *name*, the stable identifier of its position in the list. The
+/// copy does not borrow the list's snapshot, so the snapshot can be dropped before a write.
 fn copy_name(element: Element<'_>) -> Bytes<'static> {
     Bytes::copied(element.name())
 }
@@ -286,8 +287,8 @@ fn ltrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
 /// the rest.
 ///
 /// In the second command, each index still counts from the same end of the list as in the original
-/// command. So if the trim removes elements at one end, elements that are pushed at the other end
-/// between two chunks are kept.
+/// command. That matters if another client pushes between the two commands. If the trim removes
+/// elements only at the head, for example, elements that are pushed at the tail meanwhile are kept.
 fn split_ltrim(txn: &mut Transaction<'_>, args: Args<'_>) -> Result<RemovalSplit, Failure> {
     let start = parse_integer(args.at(2))?;
     let stop = parse_integer(args.at(3))?;

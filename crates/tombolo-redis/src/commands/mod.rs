@@ -15,11 +15,12 @@
 //! - It has no effects outside of its transaction and its reply, because it may be undone and run
 //!   again.
 //! - It takes the time from `txn.now()`, and random numbers from `txn.random()`.
-//! - It [announces](tombolo_data::Transaction::announce) each change, with the class and the name
-//!   of Redis's keyspace notification. If it replaces an entire value, it announces `overwritten`
-//!   first.
+//! - It creates Redis's keyspace notification for each change, by passing the notification's class
+//!   and name to [`announce`](tombolo_data::Transaction::announce). If it replaces an entire value,
+//!   it announces `overwritten` first.
 //! - It [charges](tombolo_data::Transaction::charge) any work of its own that a client can make
-//!   arbitrarily large. The transaction already charges its reads and writes.
+//!   arbitrarily large. The transaction's *meter* counts that work, and stops a command that takes
+//!   too long. The transaction already charges its reads and writes.
 //!
 //! Four files are no groups, but helpers: `arguments` parses common arguments, `expiry` parses
 //! times, `blocking` describes what blocking pops wait for, and `collections` has the scans and

@@ -4,8 +4,9 @@
 //! an `eventual` table. `SPOP` and `SMOVE` do need the leader, so that two clients cannot take the
 //! same member.
 //!
-//! The same commands serve a bag, whose keys the transaction shows as sets. The sorted sets reuse
-//! [`Operation`] for their unions, intersections and differences.
+//! The same commands serve a *bag*, a kind of table in which each key has several values. The
+//! transaction presents each key of such a table as a set. The sorted sets reuse [`Operation`] for
+//! their unions, intersections and differences.
 
 use std::collections::BTreeSet;
 
@@ -194,16 +195,17 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    /// Returns the names of up to `max` members of the result. If the meter halts, the result is
-    /// incomplete, and the executor discards it.
+    /// Returns up to `max` members of the union, intersection or difference of `sets`. If the
+    /// transaction reaches its limit of work, the result is incomplete, and the executor discards
+    /// it.
     pub(super) fn apply<'s>(
         self,
         txn: &Transaction<'_>,
         sets: &'s [Elements],
         max: usize,
     ) -> Vec<Bytes<'s>> {
-        // Charge extra for each name, because inserting it into a tree takes longer than reading
-        // it.
+        // Count extra work for each member, because inserting it into a `BTreeSet` takes longer
+        // than reading it.
         let names = |set: &'s Elements| {
             set.iter().map(Element::into_name).take_while(|_| txn.charge(16, 0).is_ok())
         };
@@ -240,7 +242,7 @@ impl Operation {
     }
 }
 
-/// Returns the sets under some keys, which may be empty.
+/// Returns the set under each of `keys`. A missing key gives an empty set.
 fn sets<'a>(
     txn: &mut Transaction<'_>,
     keys: impl Iterator<Item = &'a [u8]>,
@@ -256,8 +258,8 @@ fn combine(
 ) -> CommandResult {
     let sets = sets(txn, args.from(1))?;
     let mut members = operation.apply(txn, &sets, usize::MAX);
-    // Redis builds a union or a difference as a new set. For few integers that is an intset, so the
-    // reply is in ascending order.
+    // Redis builds a union or a difference as a new set. If that set has only a few integers, Redis
+    // stores it as a sorted array (an intset), and so replies in ascending order.
     let are_integers =
         members.len() <= MAX_INTSET_LEN && members.iter().all(|it| parse_i64(it).is_some());
     if are_integers && operation != Operation::Intersection {

@@ -306,9 +306,10 @@ fn zadd_route(args: Args<'_>) -> Route {
     if has_condition { Route::Leader } else { Route::Write }
 }
 
-/// Job queues claim a job with `ZREM` of one member: the worker that gets the reply 1 owns the job.
-/// So that form needs the leader. With several members, the count does not tell who has removed
-/// which.
+/// Decides whether a `ZREM` needs the leader. Job queues claim a job with `ZREM` of one member: the
+/// worker that gets the reply 1 owns the job. Only one worker may get that reply, so this form
+/// needs the leader. With several members it does not, because the count would not tell a worker
+/// which members it has removed.
 fn zrem_route(args: Args<'_>) -> Route {
     if args.len() == 3 { Route::Leader } else { Route::Write }
 }
@@ -604,7 +605,9 @@ impl<'a> LexBound<'a> {
         }
     }
 
-    /// Returns the number of members before this bound. All members should have the same score.
+    /// Returns the number of members before this bound, which is the range's lower bound if
+    /// `is_lower`. The result is only meaningful if all members have the same score, and so are
+    /// sorted by name.
     fn rank(&self, members: &ElementsRef<'_>, is_lower: bool) -> usize {
         let score = members.range(0..1).next().map_or(0.0, |first| first.score());
         match self {
@@ -614,8 +617,8 @@ impl<'a> LexBound<'a> {
                 let before = members.count_before(score, name);
                 let next = members.range(before..before + 1).next();
                 let is_there = next.is_some_and(|next| next.name() == *name);
-                // A member equal to the bound counts as before an exclusive lower or an inclusive
-                // upper bound.
+                // If a member equals the bound, the rank lies after that member in two cases: an
+                // exclusive lower bound, and an inclusive upper bound.
                 before + usize::from(is_there && is_lower != *is_inclusive)
             }
         }
@@ -637,8 +640,9 @@ fn by_name(members: &ElementsRef<'_>, min: &[u8], max: &[u8]) -> Result<Range<us
     let first = members.range(0..1).next();
     let last = members.range_back(0..members.len()).next();
     let (Some(first), Some(last)) = (first, last) else { return Ok(0..0) };
-    // With equal scores, the members are sorted by name, and a binary search works. With several
-    // scores, Redis's result for a large sorted set is arbitrary, so the same search will do.
+    // If all scores are equal, the members are sorted by name, and a binary search works. If the
+    // scores differ and the sorted set is large, Redis's result is arbitrary, so the same search
+    // will do.
     if first.score() == last.score() || members.len() > MAX_LISTPACK_LEN {
         let start = min.rank(members, true);
         return Ok(start..max.rank(members, false).max(start));
@@ -667,8 +671,8 @@ impl RangeRequest {
         RangeRequest { by, reverse, with_scores: false, limit: None }
     }
 
-    /// Parses the options from position `from` on. `REV`, `BYSCORE` and `BYLEX` are allowed only if
-    /// `any_form` is true.
+    /// Parses the options from position `from` on. `any_form` is true for `ZRANGE` and
+    /// `ZRANGESTORE`, the only commands that accept `REV`, `BYSCORE` and `BYLEX`.
     fn options(
         mut self,
         args: Args<'_>,

@@ -513,7 +513,7 @@ fn msetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
 
 // ---- Comparisons for SET and DELEX, and DIGEST --------------------------------------------------
 
-/// Number of the hexadecimal digits of a digest.
+/// Number of hexadecimal digits in a digest, the hash of a string that `DIGEST` returns.
 const DIGEST_DIGITS: usize = 16;
 
 /// A comparison with the string under a key: IFEQ, IFNE, IFDEQ or IFDNE.
@@ -651,8 +651,9 @@ impl<'a> IncrexOptions<'a> {
         }
     }
 
-    /// Parses the increment, the lower bound and the upper bound. `refusal` completes the error "…
-    /// is not …".
+    /// Parses the increment, the lower bound and the upper bound, and uses `defaults` for those
+    /// that are missing. `refusal` ends the error text for an invalid number, as in "ERR LBOUND is
+    /// not {refusal}".
     fn numbers<N: PartialOrd + Copy>(
         &self,
         parse: impl Fn(&[u8]) -> Option<N>,
@@ -819,7 +820,8 @@ fn append(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
 
 // ---- LCS: the longest common subsequence of two strings -----------------------------------------
 
-/// Limit of the product of both lengths. The comparison then takes some hundredths of a second.
+/// `LCS` refuses two strings if the product of their lengths exceeds this. At the limit, the
+/// comparison takes some hundredths of a second.
 const MAX_LCS_CELLS: usize = 16 << 20;
 
 #[derive(Default)]

@@ -34,14 +34,18 @@ use crate::protocol::{
 };
 use crate::spec::{CommandResult, Executed, Run, WRITE};
 
-/// The name under which each node registers [`serve`], so that other nodes can request it.
+/// The name under which each node registers [`serve`] as a *procedure*: a function that other nodes
+/// can ask it to run, by naming the function in a request.
 pub const PROCEDURE: &str = "redis";
 
-/// Total size of the replies after which a call stops, in bytes. It bounds the memory that a client
-/// can occupy by sending a long pipeline without reading the replies.
+/// Once the replies of a call exceed this many bytes in total, its remaining commands are not
+/// executed. This bounds the memory that a client can occupy by sending a long pipeline without
+/// reading the replies.
 pub const MAX_PIPELINE_REPLY_BYTES: usize = 256 * 1024;
 
-/// A call that is being encoded.
+/// A *call* that is being encoded: a header with a client's state, followed by some of that
+/// client's commands. Usually a follower sends the call to the leader, which executes all of the
+/// commands in one transaction, with [`serve`].
 pub struct Call(ReplyBuffer);
 
 impl Call {
@@ -85,15 +89,17 @@ impl Call {
 /// Executes the commands of a [`Call`], and returns the encoded [`CallResponse`].
 ///
 /// A command that fails has no effect, and its reply is the error. As in Redis, the other commands
-/// of its `EXEC` still run. An `EXEC` fails entirely only if its writes exceed the memory, its
-/// replies their size limit, or its work the allowance of the meter.
+/// of its `EXEC` still run. An `EXEC` fails entirely only at a limit: if its writes do not fit into
+/// memory, if its replies are too large, or if it does more work than the transaction's meter
+/// allows.
 ///
 /// The call stops early in three cases, and its remaining commands are not executed:
 ///
 /// - A blocking command has found no element.
 /// - The replies exceed [`MAX_PIPELINE_REPLY_BYTES`].
-/// - The next step was undone, for example because it needs a long run. If that is the first step,
-///   the response is its failure.
+/// - The next step (a command or an `EXEC`) was undone, for example because it is too slow for this
+///   thread, and must be repeated on another. If this happens to the first step, the response
+///   contains only that failure.
 pub fn serve(transaction: &mut Transaction<'_>, host: &ExecutorHost<'_>, call: &[u8]) -> Vec<u8> {
     let Some((header, commands)) = CallHeader::decode(call) else {
         let text = "ERR the leader could not decode the request, and did not execute it; run the \
@@ -122,8 +128,11 @@ pub fn serve(transaction: &mut Transaction<'_>, host: &ExecutorHost<'_>, call: &
     }
 }
 
-/// `Ok` if the call continues with its next step. `Err(None)` if the call stops after this step,
-/// and `Err(Some(failure))` if it stops because this step was undone.
+/// The result of one step of a call, which is a single command or an entire `EXEC`.
+///
+/// - `Ok`: the call continues with its next step.
+/// - `Err(None)`: this step counts as executed, but the call stops after it.
+/// - `Err(Some(failure))`: this step was undone, and the call stops.
 type StepResult = Result<(), Option<Failure>>;
 
 /// A call that is being executed.
@@ -132,13 +141,13 @@ struct CallExecution<'e> {
     reply: ReplyBuffer,
     /// The length of each reply so far.
     lengths: Vec<usize>,
-    /// True if a command of the current step has the flag `WRITE`.
+    /// True if a command of the current step (one command, or one `EXEC`) has the flag `WRITE`.
     may_write: bool,
 }
 
 impl CallExecution<'_> {
-    /// Runs all steps of the call: each range of `header.execs` as one step, and the commands
-    /// between them singly.
+    /// Runs all commands of the call, in atomic steps. The commands of one `EXEC`, whose byte range
+    /// is in `header.execs`, are one step together. Every other command is a step of its own.
     fn run_all(&mut self, transaction: &mut Transaction<'_>, commands: &[u8]) -> StepResult {
         let part = |start, end: usize| commands.get(start..end.min(commands.len())).unwrap_or(&[]);
         let mut position = 0;
@@ -172,10 +181,12 @@ impl CallExecution<'_> {
         self.may_write = false;
         let result = transaction.attempt(|txn| {
             let executed = run(self, txn);
-            // A step must not write if it has read a key with an unresolved conflict. If this
-            // transaction may call the conflict function, check for such a read now, so that only
-            // this step fails. A leader never calls the conflict function for a forwarded call. It
-            // leaves the entire call to the client's node instead.
+            // If a key has siblings and the table's conflict function gives no decision, a read
+            // returns the newest sibling. A write that builds on that value would silently replace
+            // the other siblings, so the step must fail. If this transaction may call the conflict
+            // function, check for such a read now, so that only this step fails. A leader never
+            // calls the conflict function for a forwarded call. It leaves the entire call to the
+            // client's node instead.
             match txn.may_call_function().then(|| txn.check_decided()) {
                 Some(Err(unresolved)) if self.may_write => Err(unresolved.into()),
                 _ => executed,
@@ -209,7 +220,8 @@ impl CallExecution<'_> {
     }
 
     /// Executes one command, and writes its reply or its error reply. Returns `Err` only for a
-    /// failure that must undo the entire step.
+    /// failure that must also undo the rest of the command's `EXEC`, or that stops the call, such
+    /// as `NeedsLongRun`.
     fn command(&mut self, txn: &mut Transaction<'_>, args: Args<'_>) -> Result<Executed, Failure> {
         let CallExecution { executor, reply, lengths, may_write } = self;
         let is_exec = executor.is_exec;
@@ -242,16 +254,20 @@ impl CallExecution<'_> {
 /// The part of a response that follows the replies, and says how the call has ended.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Trailer {
-    /// At least the first step has run, or the call was empty. Has the length of each reply, which
-    /// is 0 for a blocking command that found no element.
+    /// The call was executed, at least up to its first command or `EXEC`, or it was empty. The
+    /// vector has the length of each reply in bytes. The length is 0 for a blocking command that
+    /// found no element.
     Executed(Vec<usize>, SideEffects),
-    /// A script must run again in the database with this number.
+    /// A script has selected the database with this number before it used any key. The script was
+    /// undone, and must run again in that database.
     OtherDatabase(u8),
-    /// The call has used up the work allowance of a short run.
+    /// The call was undone, because it is too slow for a thread that also serves other clients. It
+    /// must be sent again as a *long run*, which gets a thread that may block.
     NeedsLongRun,
     /// The call has failed with this error.
     Failed(String),
-    /// The call must let other clients go first.
+    /// The call was not executed, because blocked clients or a `MOVE` must use one of its keys
+    /// first. It should be sent again in a moment.
     WaitersAhead,
 }
 
@@ -386,11 +402,13 @@ impl ChunkedRemoval {
         Some(&self.rest[..]).filter(|rest| !rest.is_empty())
     }
 
-    /// Removes one chunk. Returns the command for the remaining elements, followed by an encoded
-    /// [`CallResponse`].
+    /// Removes one chunk of the elements that `command` removes. Returns the command that removes
+    /// the remaining elements (empty if none are left), followed by an encoded [`CallResponse`] for
+    /// the chunk.
     pub fn serve(txn: &mut Transaction<'_>, table: &CommandTable, command: &[u8]) -> Vec<u8> {
-        // Run the chunk as an `EXEC`. A removal inside `EXEC` is never split again, and may use
-        // memory beyond the limit.
+        // Run the chunk as an `EXEC`, because the executor lets a removal inside `EXEC` use memory
+        // beyond the node's limit. Outside of `EXEC`, the executor would expect the removal to be
+        // split instead.
         let mut call = Call::new(&CallHeader::default().for_exec());
         let mut rest = Vec::new();
         let Ok(()) = each_command::<std::convert::Infallible>(command, |args| {

@@ -3,8 +3,9 @@
 //! For example, `RPUSH jobs a` passes through these functions:
 //!
 //! 1. [`Executor::execute`] if it is the only command of its transaction, or `Executor::run` if it
-//!    is part of a call or a script. Only `run` needs to undo the writes of a failed command; after
-//!    `execute` fails, the caller drops the transaction.
+//!    is part of a script, or of a *call* (commands that were encoded together, usually for the
+//!    leader). Only `run` needs to undo the writes of a failed command; after `execute` fails, the
+//!    caller drops the transaction.
 //! 2. `run_without_rollback` charges the arguments to the meter. Afterwards it checks that neither
 //!    the meter nor the size limit of the reply has cut the command short.
 //! 3. `call_with_client_context`, but only for a write, and only while keyspace notifications are
@@ -22,6 +23,17 @@
 //! fixed allowance of about two milliseconds. If that is not enough, the command fails with
 //! [`Failure::NeedsLongRun`], and the server repeats it as a *long run* on a thread that may block.
 //! The allowance of a long run is proportional to the size of the request and of its keys.
+//!
+//! When the allowance is used up, the meter *halts*: keys then look missing, and the command's
+//! result must be discarded. In a long run the meter also has a *supervisor*, through which the
+//! node grants memory, and can cancel the command.
+//!
+//! # Blocked clients
+//!
+//! A client that is blocked in a command such as `BLPOP` has a *ticket* in a *wait queue* of each
+//! of its keys. The ticket's *rank* is its position in the order of arrival. A write that would
+//! take an element from such a key must let the earlier clients go first. `wait_queues.rs` has the
+//! details.
 
 use std::collections::BTreeMap;
 
@@ -42,20 +54,23 @@ use crate::spec::{CommandResult, Executed, Group, READ, REMOVES, Run, ScriptKind
 
 /// Maximum number of ACL denials that one executor records for `ACL LOG`.
 const MAX_DENIALS: usize = 16;
-/// Each further 4 KiB of a command count as one more command against `CallHeader::monitor_limit`.
+/// A command counts once against `CallHeader::monitor_limit`, and once more for every 4 KiB of its
+/// arguments. So the limit also bounds the memory for `MONITOR`.
 const MONITOR_BYTES_PER_COMMAND: usize = 4096;
 
 /// Maximum number of keys of one command that are prefetched into the CPU cache.
 const MAX_PREFETCHED_KEYS: usize = 256;
 
-/// Units of work that the meter is charged for each argument.
+/// Units of work that are charged to the transaction's [`Meter`] for each argument of a command.
 const WORK_PER_ARG: u64 = 8;
 
-/// The allowance of a long run grows with the number of *items* that it works on, such as keys and
-/// elements. Each argument counts as one item, and each command as this many more.
+/// A slow command is repeated with a work limit that grows with the number of *items* that it works
+/// on, such as keys and elements. Each argument counts as one item, and the command itself as this
+/// many more.
 const BASE_ITEMS_PER_COMMAND: usize = 4;
 
-/// Returns the error of a command whose meter has halted.
+/// Returns the error of a command that its meter has stopped, either because the command has done
+/// too much work, or because the node has ended it.
 #[cold]
 fn failure_of(halt: HaltReason, meter: &Meter) -> Failure {
     match halt {
@@ -70,12 +85,13 @@ fn prefetch_keys(transaction: &Transaction<'_>, spec: &Spec, args: Args<'_>) {
     transaction.prefetch(spec.keys_of(args).take(MAX_PREFETCHED_KEYS));
 }
 
-/// A wait queue whose key has an element for it, so that its first client could be served now. The
-/// tuple has the name of the queue, and true if there are more elements than waiting clients.
+/// A queue of blocked clients whose first client could be served now, because the key has an
+/// element. The tuple has the name of the queue, and true if the key has more elements than the
+/// queue has clients.
 type ServableQueue = (Vec<u8>, bool);
 
-/// Executes the commands of one client, either those of a local batch or those of a
-/// [`Call`](crate::Call).
+/// Executes the commands of one client. These are either commands that the client's own node runs,
+/// or the commands of a [`Call`](crate::Call), which usually comes from another node.
 pub struct Executor<'e> {
     host: &'e ExecutorHost<'e>,
     pub(super) header: &'e CallHeader<'e>,
@@ -89,14 +105,19 @@ pub struct Executor<'e> {
     user: Option<Box<User>>,
     /// Number of the database that the running script has selected.
     selected: Option<u8>,
-    /// True once a command of the current step has accessed the table. A script can then no longer
-    /// move to another database.
+    /// True once the current command, `EXEC` or script has read or written the table. Until then, a
+    /// script that selects another database can still be restarted in that database.
     has_accessed_table: bool,
-    /// The wait ticket from the header. Only the first write may use it, and takes it from here.
+    /// The ticket of a blocking command, which holds its client's position among the blocked
+    /// clients. It is copied from the header. Only the first write may use the ticket, so that
+    /// write takes it from here.
     ticket: Option<WaitTicket>,
-    /// For each key with blocked clients, the queues that could be served when the current `EXEC`
-    /// or script first used the key. Elements that the `EXEC` or script pushes later do not count,
-    /// so it may pop those elements itself.
+    /// For each key with blocked clients: the queues for which the key had an element when the
+    /// current `EXEC` or script first used the key.
+    ///
+    /// For example, a client is blocked on the empty list `jobs`, and a script runs `RPUSH jobs a`
+    /// and `LPOP jobs`. The entry for `jobs` is empty, because the list was empty at the push. So
+    /// the pop need not let the blocked client go first, as in Redis.
     servable: BTreeMap<Vec<u8>, Vec<ServableQueue>>,
     /// True while the commands are those of an EXEC.
     pub(super) is_exec: bool,
@@ -141,15 +162,16 @@ impl<'e> Executor<'e> {
     /// Executes one command as the only one of its transaction. The caller has checked the arity
     /// and the ACL permissions.
     ///
-    /// Each call resets the [side effects](Executor::side_effects), so take them before the next
-    /// call.
+    /// This function resets the [side effects](Executor::side_effects), so take those of one
+    /// command before you execute the next.
     ///
     /// # Errors
     ///
     /// If the command fails, or its reply exceeds the size limit. `reply` is unchanged then, but
     /// the transaction may contain writes, so the caller must not commit it. After
     /// [`Failure::OtherDatabase`], execute the script again in that database. After
-    /// [`Failure::NeedsLongRun`], execute the command again with a proportional allowance.
+    /// [`Failure::NeedsLongRun`], execute the command again on a thread that may block, and give
+    /// the transaction's meter a work limit that is proportional to the data (`Allowance::LONG`).
     #[inline(always)]
     pub fn execute(
         &mut self,
@@ -195,8 +217,8 @@ impl<'e> Executor<'e> {
         self.servable.clear();
     }
 
-    /// Finds the entry of a command in a call, and checks its arity. Inside `EXEC`, also checks the
-    /// permissions.
+    /// Finds the command table's entry for a command of a [`Call`](crate::Call), and checks the
+    /// arity. Inside `EXEC`, also checks the ACL permissions.
     pub(super) fn resolve_command(&mut self, args: Args<'_>) -> Result<&'e Spec, Failure> {
         // The client's node has resolved the command already, but may run a release that has more
         // commands.
@@ -235,18 +257,21 @@ impl<'e> Executor<'e> {
     ) -> Result<Executed, Failure> {
         let start = reply.begin(self.header.max_reply);
         let messages = self.side_effects.messages.len();
-        // A command that removes data may use memory beyond the node's limit, which the meter's
-        // supervisor grants. Only a long run has a supervisor, so test for that first.
+        // A command that removes data may use memory beyond the node's limit. That memory is
+        // granted by the meter's supervisor, the node's hook for memory. Only a command that is
+        // being repeated as a long run has a supervisor, so test for one first.
         let may_exceed_memory = transaction.meter().and_then(Meter::supervisor).is_some()
             && self.begin_removal(transaction, spec, args);
         let result = transaction.attempt(|txn| self.run_without_rollback(txn, spec, args, reply));
         if may_exceed_memory
             && let Some(supervisor) = transaction.meter().and_then(Meter::supervisor)
         {
-            // Tell the supervisor how much of the extra memory stays in use. The reply of a single
-            // command may stay beyond the limit until it is sent, so it counts as 0. Inside `EXEC`
-            // or a script, the reply counts against the client's own memory. A script counts it
-            // twice, because the script's reply buffer may have twice the size of the reply.
+            // Tell the supervisor how much of the extra memory stays in use for the client. That is
+            // a number of copies of the reply:
+            //
+            // - 0 for a single command, whose reply may stay beyond the limit until it is sent.
+            // - 1 inside `EXEC`, where the reply counts against the client's own memory.
+            // - 2 in a script, whose reply buffer may have twice the size of the reply.
             let copies = if self.is_script { 2 } else { usize::from(self.is_exec) };
             supervisor.end_removal(copies * (reply.len() - start));
         }
@@ -257,8 +282,9 @@ impl<'e> Executor<'e> {
         result
     }
 
-    /// Executes a command whose reply has [begun](ReplyBuffer::begin). After an error, the caller
-    /// must undo its writes, its reply and its messages.
+    /// Executes a command, and charges its work to the transaction's meter. The caller must have
+    /// called [`ReplyBuffer::begin`]. After an error, the caller must undo the command's writes,
+    /// its reply and its pub/sub messages.
     #[inline(always)]
     fn run_without_rollback(
         &mut self,
@@ -280,8 +306,8 @@ impl<'e> Executor<'e> {
             }
             true => self.call(transaction, spec, args, reply),
         };
-        // Once the meter has halted, keys look missing and collections end early. So the command's
-        // result is wrong, even if it is `Ok`.
+        // Once the meter has halted, for example because the work limit is reached, keys look
+        // missing and collections end early. So the command's result is wrong, even if it is `Ok`.
         if let Some(meter) = transaction.meter()
             && let Some(halt) = meter.halt()
         {
@@ -297,8 +323,11 @@ impl<'e> Executor<'e> {
     }
 
     /// If the command only removes data, lets it use memory beyond the node's limit, and returns
-    /// true. Returns false for other commands, and for a removal that can be split into chunks
-    /// instead.
+    /// true. A removal needs memory too, and a full node must still let its clients free memory.
+    ///
+    /// Returns false for other commands. Also returns false for a removal that the server can
+    /// repeat as several small transactions instead, such as an `LTRIM` outside of `EXEC`, scripts
+    /// and strict tables.
     #[cold]
     fn begin_removal(&self, transaction: &Transaction<'_>, spec: &Spec, args: Args<'_>) -> bool {
         let may_exceed_memory = self.host.commands.checked_as(spec, args).0.has(REMOVES)
@@ -311,8 +340,10 @@ impl<'e> Executor<'e> {
         may_exceed_memory
     }
 
-    /// Returns true if a command is a write that needs the slower path: it creates keyspace
-    /// notifications, has a wait ticket, or may have to let blocked clients go first.
+    /// Returns true if a command is a write that needs [`Self::call_with_client_context`]. That is
+    /// the case if the client's commands control keyspace notifications, if the command has a
+    /// ticket for the wait queues, or if this node has any blocked client or `MOVE` that might have
+    /// to go first.
     #[inline]
     fn needs_client_context(&self, spec: &Spec) -> bool {
         spec.has(WRITE)
@@ -321,9 +352,11 @@ impl<'e> Executor<'e> {
                 || self.host.wait_queues.is_some_and(WaitQueues::has_any))
     }
 
-    /// Runs a write unless blocked clients must go first, and completes its keyspace notifications.
-    /// If the command has a wait ticket, puts the ticket into the wait queues when the command
-    /// finds no element, and removes it otherwise.
+    /// Runs a write unless blocked clients must go first, and adds the keyspace notifications that
+    /// depend on the key's earlier state, such as `new` and `del`.
+    ///
+    /// A blocking command has a ticket. If the command finds no element, its ticket is put into the
+    /// wait queues of its keys. Otherwise the ticket is removed from the queues.
     #[inline(never)]
     fn call_with_client_context(
         &mut self,
@@ -367,12 +400,13 @@ impl<'e> Executor<'e> {
 
     /// Decides whether a write must let blocked clients go first.
     ///
-    /// Returns true if the write may run now, and false if it should join the wait queue with its
-    /// ticket. Returns [`Failure::WaitersAhead`] if it should be retried shortly without joining.
+    /// Returns true if the write may run now. Returns false if the write is a blocking command that
+    /// should queue up behind the other clients, with its `ticket`. Returns
+    /// [`Failure::WaitersAhead`] if the write should be retried shortly, without queueing.
     ///
-    /// A new command does not join a queue whose key has more elements than waiting clients. Under
-    /// steady load such a queue would never drain, and would serve only one client at a time,
-    /// however many elements the key has.
+    /// A new command does not join a queue whose key has more elements than waiting clients. A
+    /// queue serves only one client at a time. If new commands kept joining it under steady load,
+    /// the queue would never drain, and a list with thousands of elements would stay that slow.
     fn has_turn(
         &mut self,
         txn: &mut Transaction<'_>,
@@ -391,8 +425,9 @@ impl<'e> Executor<'e> {
         // Commands such as `DEL` and `SET` may delete or replace the key, and so take all its
         // elements.
         let takes_all = matches!(spec.group, Group::Generic | Group::String);
-        // Inside `EXEC` or a script, even a push records the key's state in `self.servable`. A
-        // later pop may then take the element that the push has added.
+        // Inside `EXEC` or a script, even a push goes through the loop below, so that
+        // `self.servable` records the key's state from before the push. A later pop of the same
+        // `EXEC` or script may then take the pushed element.
         let may_take_elements = yield_policy == YieldPolicy::ToAll
             && (takes_all || queue.is_some() || self.is_exec || self.is_script);
         // A push takes nothing from blocked clients, so it waits only for a `MOVE` of its key.
@@ -416,8 +451,8 @@ impl<'e> Executor<'e> {
                 true => self.servable.entry(key.to_vec()).or_insert_with(find_servable),
                 false => &mut find_servable(),
             };
-            // A command with an empty queue name, such as `XTRIM`, competes with the queues of all
-            // consumer groups.
+            // For a stream, each consumer group has its own queue, under the group's name. A
+            // command that names no queue, such as `XTRIM`, may take entries from all of them.
             let takes =
                 |name: &[u8]| takes_all || queue.is_some_and(|it| it.is_empty() || it == name);
             if let Some((queue, has_surplus)) = servable.iter().find(|(name, _)| takes(name)) {
@@ -618,14 +653,15 @@ impl<'e> Executor<'e> {
     ) -> CommandResult {
         // The SELECT of an earlier script has no effect.
         self.selected = self.header.selected;
-        // `pcall` lets a script catch the errors of its commands. It must not catch a failure that
-        // ends the call, such as `NeedsLongRun`, so that failure is kept here.
+        // `pcall` lets a script catch the errors of its commands. But some failures, such as
+        // `NeedsLongRun`, must undo the entire script. Such a failure is kept here, and returned
+        // whatever the script does.
         let mut fatal = None;
         let mut execute = |kind, args: Args<'_>, reply: &mut ReplyBuffer| {
             let before = transaction.written();
             let (hits, _) = transaction.hits_and_misses();
-            // A long script is bounded by its time limit instead of the meter, so each command gets
-            // a fresh allowance.
+            // A script that is being repeated as a long run is limited by CPU time, and not by the
+            // meter's count of work. So renew the meter's allowance before each command.
             transaction.renew_allowance();
             let result = match kind {
                 CallKind::Permission => self.reply_permission(args, reply),
@@ -701,8 +737,8 @@ impl<'e> Executor<'e> {
         Ok(())
     }
 
-    /// Finds the entry of a command that a script calls, and checks that the script may call it.
-    /// The error texts are those of Redis.
+    /// Finds the command table's entry for a command that a script calls, and checks that the
+    /// script may call the command. The error texts are those of Redis.
     fn resolve_script_command(
         &mut self,
         args: Args<'_>,
@@ -772,10 +808,12 @@ pub struct ExecutorHost<'a> {
     pub commands: &'a CommandTable,
     /// Returns true once a long script must end, for example after `SCRIPT KILL`.
     pub is_killed: &'a dyn Fn() -> bool,
-    /// Returns the text that a [`ScriptSource::REFERENCE`] names, if this node has it. It is called
-    /// only if the current thread has not compiled that text yet.
+    /// Looks up the text of a stored script or library on this node, given a short
+    /// [reference](ScriptSource::REFERENCE) to it. Returns `None` if the node lacks the text. The
+    /// function is called only if the current thread has not compiled that text yet.
     pub text_of: &'a dyn Fn(&[u8]) -> Option<Vec<u8>>,
-    /// The wait queues of blocked clients. With `None`, no command waits for its turn.
+    /// The queues in which blocked clients wait for elements. With `None`, no command lets blocked
+    /// clients go first.
     pub wait_queues: Option<&'a WaitQueues>,
 }
 

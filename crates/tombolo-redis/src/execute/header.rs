@@ -1,9 +1,10 @@
 //! The state of a client that its commands depend on.
 //!
 //! The leader executes commands for clients that are connected to other nodes, so it cannot look at
-//! their connections. Each call therefore begins with a [`CallHeader`]. For example, the header
-//! tells the leader that the client speaks RESP3, has selected database 2, and may only use the
-//! keys `app:*`. Local commands get the same header, without the encoding.
+//! their connections. Each *call*, which carries commands to the leader, therefore begins with a
+//! [`CallHeader`]. For example, the header tells the leader that the client speaks RESP3, has
+//! selected database 2, and may only use the keys `app:*`. Local commands get the same header,
+//! without the encoding.
 //!
 //! The types in this file are encoded with `postcard`, so the order of their fields and variants is
 //! part of the protocol between nodes.
@@ -38,13 +39,15 @@ pub struct CallHeader<'a> {
     pub selected: Option<u8>,
     /// Maximum number of commands of scripts that are recorded for `MONITOR`. 0 records none.
     pub monitor_limit: usize,
-    /// Maximum size of a reply in bytes, unless it is a single value.
+    /// Maximum size of one command's reply in bytes. A reply that consists of a single value may be
+    /// larger, so that every stored value can be read.
     pub max_reply: usize,
     /// CPU time limit of a script that works on few keys; a script that works on many gets more.
     /// With `None`, scripts have no time limit, and the executor reads no clock.
     pub time_limit: Option<Duration>,
     /// The commands of each `EXEC`, as ascending byte ranges of the commands that follow the
-    /// header. Each command outside of these ranges is a step of its own.
+    /// header. The commands in one range are executed or undone together. Each command outside of
+    /// the ranges is executed or undone by itself.
     pub execs: Vec<Range<usize>>,
     /// The stored scripts and libraries that `EVALSHA` and `FCALL` name in this call.
     #[serde(borrow)]
@@ -110,13 +113,14 @@ pub struct ScriptSource<'a> {
 }
 
 impl ScriptSource<'_> {
-    /// The first byte of a `text` that is only a reference. No valid Lua text begins with this
-    /// byte.
+    /// The first byte of a `text` that is only a *reference*: a short identifier of a stored script
+    /// or library, by which the executing node looks up the real text. No valid Lua text begins
+    /// with this byte.
     ///
     /// A reference keeps a call small, however long its script is. Compiled scripts are cached by
     /// their reference. So the bytes after the first must contain the text's hash, and must never
     /// identify another text. If the [`ExecutorHost`](crate::ExecutorHost) lacks the text, the
-    /// command fails with `NeedsLongRun`, and the long run must bring the full text.
+    /// command fails with `NeedsLongRun`, and the client's node must repeat it with the full text.
     pub const REFERENCE: u8 = 0;
 
     /// Returns true if this is the source of the function (if `is_library`) or the script called
@@ -140,17 +144,21 @@ fn copy_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Er
 pub struct ClientContext {
     /// Which keyspace notifications the commands create.
     pub notifications: NotificationMode,
-    /// Bit set of the notification classes that no subscriber wants; see [`ClientContext::bit_of`].
+    /// The classes of keyspace notifications, such as `g` for generic commands, that no subscriber
+    /// wants. Each class is one bit; see [`ClientContext::bit_of`].
     pub unwanted: u64,
     /// Which other clients go before this client's writes.
     pub yield_policy: YieldPolicy,
-    /// Identifies the transaction's table in the wait queues; from [`ClientContext::number_of`].
+    /// A hash of the name of the transaction's table, from [`ClientContext::number_of`]. The queues
+    /// of blocked clients are found by this number and the key.
     pub table: u64,
-    /// Identifies the client's user as the owner of leases; from [`ClientContext::number_of`].
+    /// A hash of the name of the client's ACL user, from [`ClientContext::number_of`]. A client
+    /// lease belongs to the user that created it, and this number identifies that user.
     pub user: u64,
     /// True if that user has all permissions, and so may revoke the leases of other users.
     pub is_unrestricted: bool,
-    /// The wait ticket of the first command, if that is a blocking command.
+    /// If the first command is a blocking one, such as `BLPOP`: the ticket that holds its position
+    /// among the blocked clients.
     pub ticket: Option<WaitTicket>,
 }
 
@@ -185,8 +193,8 @@ impl ClientContext {
 /// Which keyspace notifications a client's commands create.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NotificationMode {
-    /// The commands create none. If there are subscribers, their notifications are derived from the
-    /// changed records.
+    /// The commands create no notifications themselves. If there are subscribers, their
+    /// notifications are derived from the records that the commands have changed.
     #[default]
     Effects,
     /// Each command creates the notifications that it creates in Redis.
@@ -205,18 +213,19 @@ pub enum NotificationMode {
 /// [`Failure::WaitersAhead`](crate::protocol::Failure::WaitersAhead), and the server retries it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum YieldPolicy {
-    /// The write never waits.
+    /// The write never lets another client go first.
     #[default]
     ToNobody,
     /// The write waits while a `MOVE` has locked one of its keys.
     ToMoves,
-    /// The write waits for a `MOVE`, and for clients that are blocked on the elements that it would
-    /// take.
+    /// The write waits while a `MOVE` has locked one of its keys. It also waits if it would take an
+    /// element that a blocked client is waiting for, as `LPOP` would from a client in `BLPOP`.
     ToAll,
 }
 
-/// Identifies a blocked command in the wait queues, or a `MOVE` that has locked a key. Tickets are
-/// ordered by their rank.
+/// Identifies a blocked command, such as a `BLPOP`, in the leader's queues of blocked clients. A
+/// `MOVE` also uses a ticket, to identify its lock on a key. Tickets are ordered by their `rank`,
+/// which is the order of arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct WaitTicket {
     /// The position in the order of arrival: a lower rank is served first. `None` until a leader

@@ -1,10 +1,11 @@
 //! Completes the keyspace notifications of a command, so that they match those of Redis.
 //!
-//! A command only announces what it has done. For example, `LPOP jobs` announces `lpop`. If that
-//! was the list's last element, Redis also sends `del`, and a push to a missing key first sends
-//! `new`. To keep such cases out of every command, the executor records the type of each key before
-//! the command, in [`KeysBeforeCommand`]. Afterwards it compares the types, and adds the events
-//! `new`, `overwritten`, `type_changed` and `del` where Redis has them.
+//! A command only *announces* what it has done: it adds an event to its transaction. For example,
+//! `LPOP jobs` announces `lpop`. If that was the list's last element, Redis also sends `del`, and a
+//! push to a missing key first sends `new`. To keep such cases out of every command, the executor
+//! records the type of each key before the command, in [`KeysBeforeCommand`]. Afterwards it
+//! compares the types, and adds the events `new`, `overwritten`, `type_changed` and `del` where
+//! Redis has them.
 //!
 //! Each event has a class, which is its letter in Redis's setting `notify-keyspace-events`: for
 //! example `g` for generic events, `$` for strings and `n` for new keys. The events are replicated
@@ -38,8 +39,9 @@ type KeyType = Option<Option<CollectionType>>;
 
 /// Returns the type of `key` after a command whose last event for that key was `event`.
 ///
-/// A lookup is expensive in a staged transaction, which must first apply its writes to a clone of
-/// the key. But most events prove the type: after `lpush`, for example, the key is a list.
+/// A lookup is expensive in a staged transaction, which collects its writes outside of the table,
+/// and would first have to apply them to a clone of the key. But most events prove the type: after
+/// `lpush`, for example, the key is a list.
 fn type_after(txn: &mut Transaction<'_>, key: &[u8], event: &str) -> KeyType {
     let proven = match event {
         // `MSETEX` has stored a string with an expiry in the past. As in Redis, the string counts
@@ -63,7 +65,8 @@ fn type_after(txn: &mut Transaction<'_>, key: &[u8], event: &str) -> KeyType {
 /// One key of a command.
 struct CommandKey<'a> {
     key: &'a [u8],
-    /// The key's type as a subscriber would know it from the events so far.
+    /// The key's type after the events that have been passed on to subscribers so far. At first
+    /// this is the type from before the command.
     state: KeyType,
     /// The index of the key's last event among those of the command.
     last_event: usize,
@@ -92,6 +95,8 @@ impl<'a> KeysBeforeCommand<'a> {
     }
 
     /// Replaces the events that the command has announced by those that subscribers should get.
+    /// This adds events such as `new` and `del` where Redis has them, and renames the events of the
+    /// commands that implement `MOVE` and `COPY`.
     pub(super) fn complete(mut self, txn: &mut Transaction<'_>, client: &ClientContext) {
         let notifications = client.notifications;
         let events = txn.take_announcements();

@@ -30,8 +30,9 @@ pub struct SideEffects {
     /// The messages that scripts have published, and `keymiss` notifications. They are sent after
     /// the commit, so that a subscriber finds the script's writes.
     pub messages: Vec<PendingMessage>,
-    /// The rank that the first command got in its wait queue, if it has a ticket and found no
-    /// element.
+    /// If the first command is a blocking one that found no element: its position in the order of
+    /// arrival among the blocked clients. The client's node keeps this rank in the command's ticket
+    /// for later attempts.
     pub rank: Option<u64>,
 }
 
@@ -83,7 +84,7 @@ pub(super) struct SideEffectsMark {
 /// A command inside a script or `EXEC` that the user lacks the permission for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AclDenial {
-    /// The name of the reason in ACL LOG.
+    /// The reason as `ACL LOG` names it, such as `command` or `key`.
     pub reason: String,
     /// The command, key or channel that was refused.
     pub object: Vec<u8>,

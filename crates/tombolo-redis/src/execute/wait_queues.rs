@@ -5,8 +5,10 @@
 //! worker 1. Without a queue, whichever request arrives first would win, and a worker on a slow
 //! link could starve.
 //!
-//! So when a blocking command finds no element, the leader gives its [`WaitTicket`] a *rank*, and
-//! puts the ticket into a queue at each of the command's keys. While a key has an element, only the
+//! So when a blocking command finds no element, the leader gives the command's *ticket*
+//! ([`WaitTicket`]) a *rank*, its position in the order of arrival, and puts the ticket into a
+//! queue at each of the command's keys. Queues have names: the name is empty for a list or sorted
+//! set, and a stream has one queue for each consumer group. While a key has an element, only the
 //! first ticket of the queue may take it; see `Executor::has_turn`. The leader never hands out
 //! elements by itself. Each client still pops with a request of its own, so no element is sent to a
 //! client that has disconnected.
@@ -33,8 +35,8 @@ use crate::timeouts::{HEAD_OF_QUEUE_TIMEOUT, KEY_LOCK_TTL, TICKET_RENEWAL_INTERV
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the text of a variant names its fields")]
 pub enum WaitQueueUpdate {
-    /// Extends the life of a ticket in the named `queue` of each of `keys`. Inserts the ticket if
-    /// the leader does not have it.
+    /// Keeps a blocked client's `ticket` from expiring, in the queue with the name `queue` at each
+    /// of `keys`. Inserts the ticket if the leader does not have it, for example after a failover.
     Renew { table: u64, ticket: WaitTicket, keys: Vec<Vec<u8>>, queue: Vec<u8> },
     /// Locks `key` for a `MOVE`, or renews that lock, for [`WaitQueueUpdate::KEY_LOCK_TTL`].
     LockKey { table: u64, ticket: WaitTicket, key: Vec<u8> },
@@ -43,7 +45,8 @@ pub enum WaitQueueUpdate {
 }
 
 impl WaitQueueUpdate {
-    /// The name under which each node registers [`WaitQueues::run`].
+    /// The name under which each node registers [`WaitQueues::run`], so that other nodes can send
+    /// it a [`WaitQueueUpdate`].
     pub const PROCEDURE: &str = "redis.errand";
 
     /// How often a blocked client's node must send `Renew`.
@@ -61,10 +64,12 @@ impl WaitQueueUpdate {
     }
 }
 
-/// The wait queues and key locks of all tables that this node leads.
+/// The queues of blocked clients, and the locks that `MOVE` commands have on keys, for all tables
+/// that this node leads.
 #[derive(Default)]
 pub struct WaitQueues {
-    /// True while there is any ticket. Otherwise a write need not lock `state`.
+    /// True while any client is blocked or any key is locked. Otherwise a write need not lock
+    /// `state`.
     has_any: AtomicBool,
     /// True while a `MOVE` has locked a key. Otherwise a push need not lock `state`.
     has_moves: AtomicBool,
@@ -73,12 +78,13 @@ pub struct WaitQueues {
 
 #[derive(Default)]
 struct QueueState {
-    /// The queues and the lock of each key, by table and key. Keys and tables without any are
-    /// removed.
+    /// The queues and the lock of each key, by the table's number and then by key. A key is removed
+    /// when it has neither a queue nor a lock, and a table when it has no such keys left.
     tables: BTreeMap<u64, BTreeMap<Vec<u8>, KeyQueues>>,
     /// All tickets, by id.
     tickets: BTreeMap<u64, TicketEntry>,
-    /// The highest rank so far.
+    /// The highest rank that any ticket has had. A new ticket gets a higher one, and so queues up
+    /// behind all others.
     last_rank: u64,
     /// Number of the key locks.
     ///
@@ -86,7 +92,8 @@ struct QueueState {
     moves: usize,
 }
 
-/// A ticket, with the keys at which it waits or which it has locked.
+/// The ticket of a blocked command with the keys at which it waits, or the ticket of a `MOVE` with
+/// the key that it has locked.
 struct TicketEntry {
     ticket: WaitTicket,
     table: u64,
@@ -108,18 +115,20 @@ struct KeyQueues {
     locked_by: Option<u64>,
 }
 
-/// The clients that compete for the same elements of one key, in the order of their ranks.
+/// The blocked clients that compete for the same elements of one key, in the order of their
+/// arrival.
 #[derive(Default)]
 struct WaitQueue {
     tickets: BTreeSet<WaitTicket>,
-    /// The ticket at the head of the queue, with the first and the latest time at which another
-    /// command had to wait for that ticket. If commands keep waiting for `HEAD_OF_QUEUE_TIMEOUT`,
-    /// the tickets of that client's node are removed from the queue.
+    /// Detects a first client that does not fetch its element. This has that client's ticket, and
+    /// the first and the latest time at which another command had to wait for the client. If
+    /// commands keep waiting for `HEAD_OF_QUEUE_TIMEOUT`, the client's node is probably down, and
+    /// all tickets of that node are removed from the queue.
     awaited: Option<(WaitTicket, [SystemTime; 2])>,
 }
 
-/// The queues of a key in which a command is not the first, each with its name and its number of
-/// tickets.
+/// The queues of a key in which other clients are ahead of a given command. Each item has the
+/// queue's name and its number of waiting clients.
 pub(super) type QueuesAhead = Vec<(Vec<u8>, usize)>;
 
 impl WaitQueues {
@@ -165,8 +174,9 @@ impl WaitQueues {
         self.has_moves.load(Ordering::Acquire)
     }
 
-    /// Puts a ticket into the named `queue` of each key, and returns its rank. A ticket that
-    /// already has a rank keeps it.
+    /// Puts a blocked command's ticket into the queue with the name `queue` at each of `keys`.
+    /// Returns the ticket's rank, its position in the order of arrival. A ticket that already has a
+    /// rank keeps it.
     pub(super) fn join(
         &self,
         table: u64,
@@ -199,8 +209,9 @@ impl WaitQueues {
         }
     }
 
-    /// Returns the queues of a key in which other clients are ahead of `ticket`. A command without
-    /// a rank is behind all tickets. Returns `None` if a `MOVE` has locked the key.
+    /// Returns the queues of a key in which other clients are ahead of the command with `ticket`. A
+    /// command that has no ticket, or has never queued and so has no rank, is behind all others.
+    /// Returns `None` if a `MOVE` has locked the key.
     pub(super) fn ahead(
         &self,
         (table, key): (u64, &[u8]),

@@ -160,8 +160,8 @@ enum FormatItem {
     Float,
     /// A padding byte.
     Padding,
-    /// A fixed number of bytes. Size 0 means the whole string when packing, and the preceding
-    /// number when unpacking.
+    /// The option `cN`: a string of N bytes. With `c0`, packing writes the entire string, and
+    /// unpacking takes the length from the number that it has just read.
     Bytes,
     /// A string that ends with a zero byte.
     Text,
@@ -530,8 +530,8 @@ fn read_some(
         misuse(lua, format!("Start offset {offset} greater than input length {length}."))
     })?;
     let mut values = MultiValue::new();
-    // Pass twice the length, because MessagePack can expand more than other inputs: a single byte
-    // can become a Lua table.
+    // `with_memory_for` estimates Lua's memory from the size of the input. Pass twice the size,
+    // because MessagePack can expand more than other inputs: a single byte can become a Lua table.
     with_memory_for(lua, 2 * rest.len(), || {
         while !rest.is_empty() && values.len() < limit {
             values.push_back(read_msgpack(lua, &mut rest, 0)?);

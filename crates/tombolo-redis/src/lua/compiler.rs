@@ -4,6 +4,9 @@
 //! gets the text in small chunks, and the script's limits are checked between them. Each Lua engine
 //! keeps the compiled functions in a [`FunctionCache`], so a script is usually compiled once for
 //! each thread.
+//!
+//! A forwarded command usually does not carry the text of a stored script, but only a *reference*:
+//! a short identifier by which the executing node looks the text up.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -15,8 +18,8 @@ use super::errors::{LIBRARY, SCRIPT, text};
 use super::limit;
 use crate::protocol;
 
-/// Number of bytes that the compiler gets between two checks of the time. Its work can grow with
-/// the square of a text's length.
+/// Number of bytes of source text that the compiler gets between two checks of the time limit. The
+/// number is small because compile time can grow with the square of a text's length.
 const COMPILE_CHUNK_BYTES: usize = 256;
 
 /// Maximum total size of the cached texts, in bytes. When the cache is full, it is emptied.
@@ -28,15 +31,16 @@ const CACHE_ENTRY_OVERHEAD: usize = 512;
 /// A compiled function, or the compiler's error message.
 type Compiled = Result<Function, String>;
 
-/// Returns the text that a `ScriptSource::REFERENCE` names, if this node has it.
+/// A function that looks up the text of a stored script or library, given a reference to it (see
+/// `ScriptSource::REFERENCE`). It returns `None` if this node lacks the text.
 type TextOf<'a> = &'a dyn Fn(&[u8]) -> Option<Vec<u8>>;
 
 /// The text of a script or a library.
 #[derive(Clone, Copy)]
 pub(crate) struct ScriptText<'a> {
-    /// The text, or a reference to it.
+    /// The Lua source, or a *reference*: a short identifier of a source that the nodes have stored.
     pub(crate) source: &'a [u8],
-    /// `Some` if `source` is a reference. The function resolves it.
+    /// `Some` if `source` is a reference. The function looks up the text that the reference names.
     pub(crate) text_of: Option<TextOf<'a>>,
     pub(crate) is_library: bool,
 }
@@ -92,12 +96,14 @@ pub(super) struct FunctionCache(RefCell<CacheEntries>);
 
 #[derive(Default)]
 struct CacheEntries {
-    /// The functions by their text or reference, with one map for each [`kind`].
+    /// The compiled functions, by their text or by the reference that stands for the text. There is
+    /// one map for each value of [`kind`].
     functions: [HashMap<Box<[u8]>, Function>; 4],
     bytes: usize,
 }
 
-/// Returns a number from 0 to 3 that tells scripts from libraries, and texts from references.
+/// Returns the index of the cache's map for `text`. Scripts and libraries have separate maps, and
+/// so have full texts and references to stored texts.
 fn kind(text: ScriptText<'_>) -> usize {
     2 * usize::from(text.is_library) + usize::from(text.text_of.is_some())
 }

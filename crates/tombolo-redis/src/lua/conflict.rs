@@ -22,17 +22,17 @@ use super::engine::{Purpose, with_engine};
 use super::errors::failure_text;
 use super::limit::ScriptLimits;
 
-/// The work that a call may do: a base amount, and an amount for each byte of its input. A unit is
-/// about one Lua instruction.
+/// The work that one call of a conflict function may do: a base amount, and an amount for each byte
+/// of its input. A unit is about one Lua instruction.
 const WORK_BUDGET: [u64; 2] = [1_000_000, 200];
 
 /// The bytes that a call may allocate: a base amount, and an amount for each byte of its input. No
 /// garbage is collected during the call.
 const MEMORY_BUDGET: [usize; 2] = [32 << 20, 32];
 
-/// The CPU time of a call in nanoseconds: a base amount, and an amount for each byte of its input.
-/// This is far more than [`WORK_BUDGET`] takes, unless single instructions are slow, as `tonumber`
-/// is for megabytes of digits.
+/// The CPU time limit of one call of a conflict function, in nanoseconds: a base amount, and an
+/// amount for each byte of its input. Normally [`WORK_BUDGET`] is used up long before. This limit
+/// only matters if single instructions are slow, as `tonumber` is for megabytes of digits.
 const TIME_BUDGET: [u64; 2] = [1_000_000_000, 10_000];
 
 /// Maximum total size of a key and its values, in bytes.

@@ -5,8 +5,9 @@
 //!
 //! 1. [`with_engine`] takes the thread's engine, resets it, and sets its memory limit.
 //! 2. [`Engine::compile`] finds the script's function in the cache, or compiles it.
-//! 3. `prelude.lua` calls the function. Each `redis.call` arrives at [`RunState::call`], which
-//!    passes the command to the executor's callback, and converts the reply for Lua.
+//! 3. The *prelude*, the Lua code in `prelude.lua` that builds the sandbox, calls the function.
+//!    Each `redis.call` arrives at [`RunState::call`], which passes the command to the executor's
+//!    callback, and converts the reply for Lua.
 //! 4. [`ReplyWriter`] converts the script's result to a reply.
 //!
 //! Invariant: a script cannot affect a later script through the engine. The global environment is
@@ -48,8 +49,9 @@ const MAX_REUSED_BUFFER: usize = 64 << 10;
 /// Maximum number of Lua instructions between two checks of the limits.
 const MAX_HOOK_INTERVAL: usize = 200;
 
-/// Maximum number of bytes that the instructions between two checks may copy. One instruction can
-/// copy all of the script's memory, so a script with more memory is checked more often.
+/// Maximum number of bytes that Lua instructions may copy between two checks of the limits. One
+/// instruction can copy all of the script's memory, so a script with more memory is checked more
+/// often.
 const MAX_COPIED_BETWEEN_CHECKS: usize = 4 << 30;
 
 /// Maximum length of a line that a script writes into the log, in bytes.
@@ -127,7 +129,8 @@ pub(super) fn with_engine<R>(
 /// Outcome of a script.
 pub(super) enum ScriptOutcome {
     Replied,
-    /// The text is not valid Lua, or this node lacks it.
+    /// The script has not run, because its text is not valid Lua, or because the command only names
+    /// a stored text that this node lacks.
     Invalid(Failure),
     /// The script raised an error. Contains the error's text and line.
     Failed(Vec<u8>, i64),
@@ -226,11 +229,11 @@ pub(super) struct Engine {
     environment: Table,
     /// Lua's memory after the last full collection, in bytes.
     live_bytes: Cell<usize>,
-    /// Function of the prelude that runs a script.
+    /// The function in `prelude.lua` that runs a script.
     run: Function,
-    /// Function of the prelude that runs a function of a library.
+    /// The function in `prelude.lua` that runs a function of a library.
     run_function: Function,
-    /// Function of the prelude that returns the functions of a library.
+    /// The function in `prelude.lua` that loads a library, and returns its functions.
     pub(super) load_library: Function,
 }
 
@@ -321,8 +324,8 @@ impl Engine {
         let compiled = compile(&self.lua, &self.load, body, text.file().as_bytes())?;
         let what = if text.is_library { "function" } else { "script (new function)" };
         if let Ok(function) = &compiled {
-            // This is the environment of scripts. The prelude gives a library another one while it
-            // loads.
+            // Let the function see the read-only globals of scripts. For a library, `prelude.lua`
+            // sets another environment while the library loads.
             function.set_environment(self.environment.clone())?;
             self.compiled.insert(text, body.len(), function);
         }
@@ -350,10 +353,10 @@ impl Engine {
                 false => self.run.call((body, keys, arguments)),
                 true => {
                     let name = lua.create_string(script.args.at(1))?;
-                    // Keep a library's variables between calls only if the call names the library
-                    // by a reference. A reference contains the library's version. The text alone
-                    // does not tell whether the library was loaded again since, which must reset
-                    // its variables.
+                    // A library's variables live on between calls, until `FUNCTION LOAD` loads the
+                    // library again. Only a reference to the stored library reveals such a reload,
+                    // because the reference contains the library's version. So if the command has
+                    // brought the full text instead, do not keep the variables.
                     let keeps_variables = script.text.text_of.is_some();
                     self.run_function.call((body, name, keys, arguments, keeps_variables))
                 }
@@ -405,7 +408,8 @@ fn host(lua: &Lua, load: Function) -> mlua::Result<Table> {
     let clock = |_: &Lua, ()| Ok(limit::processor_time().as_secs_f64());
     host.raw_set("clock", lua.create_function(clock)?)?;
     let caught = |_: &Lua, failure: Value| {
-        // Do not convert a table to text: its `__tostring` could run code of the script.
+        // Look for Lua's out-of-memory error, but not in a table: converting a table to text would
+        // call its `__tostring`, which could run code of the script.
         if !failure.is_table() {
             limit::inspect_failure(&text(&failure));
         }
@@ -458,8 +462,8 @@ fn add_commands(lua: &Lua, host: &Table, state: &Rc<RunState>) -> mlua::Result<(
     host.raw_set("set_protocol", lua.create_function(set_protocol)?)?;
     let run = Rc::clone(state);
     let kibibytes = move |lua: &Lua, ()| {
-        // Garbage of earlier scripts may have been collected since, so lower the baseline if
-        // necessary.
+        // Report only the memory that this script has added. If the garbage of earlier scripts was
+        // collected meanwhile, Lua may use less than at the start, so lower the starting value.
         run.before.set(run.before.get().min(lua.used_memory()));
         Ok((lua.used_memory() - run.before.get()) as f64 / 1024.0)
     };
@@ -525,7 +529,8 @@ pub fn check(source: &[u8], limits: &ScriptLimits<'_>) -> Result<(), String> {
 ///
 /// # Errors
 ///
-/// The error of the script, or [`Failure::NeedsLongRun`] if this node lacks its text.
+/// The error of the script, or [`Failure::NeedsLongRun`] if the command only names a stored text
+/// that this node lacks. The server then repeats the command with the full text.
 pub(crate) fn run(
     script: &Script<'_>,
     limits: &ScriptLimits<'_>,

@@ -23,8 +23,8 @@ pub(super) fn failure_bytes(result: &Value) -> (Vec<u8>, i64) {
         let text: LuaString = table.raw_get(1).ok()?;
         Some((text.as_bytes().to_vec(), table.raw_get(2).unwrap_or_default()))
     });
-    // The prelude's error handler returns a table with the text and the line. Any other value comes
-    // from Lua itself, which had no memory or stack left to call the handler.
+    // The error handler in `prelude.lua` returns a table with the text and the line. Any other
+    // value comes from Lua itself, which had no memory or stack left to call the handler.
     described.unwrap_or_else(|| (format!("ERR {}", text(result)).into_bytes(), 0))
 }
 
@@ -49,7 +49,8 @@ pub(super) fn text(failure: &Value) -> String {
     }
 }
 
-/// True for the error reply of a command.
+/// Returns true if the error is the error reply of a Redis command that the script has called, and
+/// not an error of Lua.
 pub(super) fn is_reply(error: &Error) -> bool {
     match error {
         Error::CallbackError { cause, .. } => is_reply(cause),

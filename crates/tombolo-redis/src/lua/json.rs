@@ -27,14 +27,16 @@ struct Settings {
     invalid: InvalidNumbers,
     /// See [`DecodeOptions::accepts_invalid_numbers`].
     decodes_invalid_numbers: bool,
-    /// True if a sparse table becomes an object, and is not refused.
+    /// Decides about a table with too many gaps for an array, such as `{[1000] = 1}`. If true, the
+    /// table is encoded as an object. If false, it is an error.
     sparse_as_object: bool,
     /// Maximum ratio of highest index to number of values at which a table is still encoded as an
     /// array.
     sparse_ratio: usize,
     /// Highest index up to which a table is always encoded as an array, however sparse.
     sparse_safe: usize,
-    /// True if decoded arrays are marked, so that an empty one is encoded as an array again.
+    /// True if decoded arrays get a metatable that marks them as arrays. Without the mark, a
+    /// decoded `[]` would be encoded as `{}`.
     marks_arrays: bool,
     /// True if the fields of objects are encoded in the order of their names. Conflict functions
     /// need that, because Lua's own order may differ between nodes.
@@ -237,8 +239,8 @@ fn number(lua: &Lua, value: &Value) -> mlua::Result<Vec<u8>> {
     Ok(text.map(|text| text.as_bytes().to_vec()).unwrap_or_default())
 }
 
-/// Returns a table's length if it is encoded as an array. Returns `None` for an object, including
-/// an empty table without the mark of an array.
+/// Returns a table's length if it is encoded as an array, or `None` if it is encoded as an object.
+/// An empty table is an object, unless its metatable marks it as an array.
 fn length_of(lua: &Lua, table: &Table, settings: &Settings) -> mlua::Result<Option<usize>> {
     let mut count = 0;
     let mut last = 0;

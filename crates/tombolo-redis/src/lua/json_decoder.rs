@@ -96,7 +96,8 @@ impl JsonDecoder<'_> {
                 }
                 _ => self.scalar()?,
             };
-            // The last value of a table completes that table, which is a value of its own parent.
+            // Add the value to the innermost unfinished table. If a closing bracket follows, that
+            // table is complete, and is in turn added to its own parent.
             loop {
                 let Some(mut parent) = parents.pop() else { return Ok(value) };
                 if self.add(&mut parent, value)? {

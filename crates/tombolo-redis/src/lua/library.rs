@@ -70,7 +70,9 @@ impl Library {
         Ok(Library { name: header.name, functions })
     }
 
-    /// Returns true if a valid library does not load without `server`, Valkey's name for `redis`.
+    /// Returns true if a library uses the variable `server`, Valkey's name for `redis`, while it
+    /// loads. Redis lacks that variable, and would refuse the library. `source` must be a valid
+    /// library.
     pub(crate) fn needs_name_server(source: &[u8]) -> bool {
         let Ok(LibraryHeader { body, .. }) = LibraryHeader::parse(source) else { return false };
         let without_name = [b"#!lua name=trial\nlocal server;", body].concat();

@@ -8,7 +8,8 @@
 //! # Time
 //!
 //! A script first gets a *short run* of a few milliseconds, on the thread that serves its client.
-//! If that is not enough, the script is undone, and the server repeats it as a *long run* on a
+//! The transaction's *meter* also counts the work of that run, and *halts* at a limit. If the time
+//! or the work is not enough, the script is undone, and the server repeats it as a *long run* on a
 //! thread that may block. A long run is limited by CPU time. Its limit grows with the number of
 //! keys that it reads and of records that it writes. So a loop over 100,000 keys gets more time,
 //! but an endless loop over one key does not.
@@ -16,8 +17,11 @@
 //! # Memory
 //!
 //! A node must reserve the memory that Lua may use, but most scripts need little. So a script
-//! begins with the first of the [`MEMORY_GRANTS`]. If Lua runs out of memory,
-//! [`ScriptLimits::with_growing_memory`] runs the script again with the next grant.
+//! begins with a small memory limit, or *grant*: the first of the [`MEMORY_GRANTS`]. If Lua runs
+//! out of memory, [`ScriptLimits::with_growing_memory`] runs the script again with the next grant.
+//!
+//! The scripts of one *call*, the commands that an executor runs in one transaction, share their
+//! limits.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -43,16 +47,16 @@ const MAX_STACK_BYTES: usize = 1 << 20;
 /// for the script's largest input is added.
 const MEMORY_GRANTS: [usize; 3] = [2 << 20, 32 << 20, 256 << 20];
 
-/// A script's time limit grows by its base value for every so many *items*. An item is a distinct
-/// key that the script has found, or a record that it has written.
+/// For each so many *items* that a script works on, its time limit grows by the configured limit.
+/// An item is a distinct key that the script has found, or a record that it has written.
 const ITEMS_PER_TIME_LIMIT: usize = 40_000;
 
 /// Number of items beyond which a script gains no more time. The limit is then 7.5 times its base
 /// value.
 const MAX_COUNTED_ITEMS: usize = ITEMS_PER_TIME_LIMIT * 13 / 2;
 
-/// The keys of a script count as items only after this many commands. Most scripts end sooner, and
-/// so avoid the cost of counting.
+/// The keys that a script finds raise its time limit only after the script has run this many
+/// commands. Most scripts end sooner, and so avoid the cost of counting distinct keys.
 const UNCOUNTED_COMMANDS: usize = 1_000;
 
 /// Units of work, as a [`Meter`] counts them, after which the limits are checked.
@@ -66,7 +70,8 @@ scoped_thread_local!(static RUNNING: for<'a> &'a ScriptLimits<'a>);
 /// Reason why a script must end. No script can catch it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum StopReason {
-    /// The meter has halted, or a command has failed in a way that ends the call.
+    /// The transaction's meter has stopped the work, or a command has failed in a way that must
+    /// undo the entire script, such as `NeedsLongRun`.
     Halted,
     TimeOver,
     Killed,
@@ -75,7 +80,7 @@ pub(super) enum StopReason {
     WorkExhausted,
     /// A conflict function has used up its CPU time before its budget of work.
     CpuTimeExhausted,
-    /// Lua has run out of memory, and another attempt can get more.
+    /// Lua has run out of memory, and the script can be run again with a higher memory limit.
     NeedsMoreMemory,
 }
 
@@ -93,21 +98,23 @@ impl StopReason {
     }
 }
 
-/// The limits that all scripts of one call share.
+/// The limits of time, memory and stack for scripts. If one transaction runs several scripts, for
+/// example in an `EXEC`, they share these limits.
 pub struct ScriptLimits<'a> {
     meter: Option<Meter>,
     time: Option<Duration>,
     is_killed: &'a dyn Fn() -> bool,
-    /// The earliest time at which the next time check is due. For a short run, this is its
-    /// deadline.
+    /// The earliest time at which the time limit is checked next. In a short run (the first
+    /// attempt, on a thread that serves other clients too), this is the deadline itself.
     next_clock_check: Cell<Option<Instant>>,
-    /// The thread's CPU time at its first reading, from which the used time counts.
+    /// The thread's CPU clock when it was first read for these scripts. The used time is measured
+    /// from this reading.
     first_reading: Cell<Option<Duration>>,
-    /// True once the used time has been reset for a repeated attempt, which happens at most once;
-    /// see [`ScriptLimits::with_growing_memory`].
+    /// True once the used time has been reset to zero, because a script had to start again with
+    /// more memory. This happens at most once; see [`ScriptLimits::with_growing_memory`].
     has_refunded: Cell<bool>,
-    /// True once the deadline has been extended to [`SHORT_SCRIPT_COMPILE_TIME`], which happens at
-    /// most once for each call.
+    /// True once the deadline has been extended to [`SHORT_SCRIPT_COMPILE_TIME`], so that a stored
+    /// text could be compiled. This happens at most once for these limits.
     has_compiled: Cell<bool>,
     progress: RefCell<Progress>,
     /// The index in [`MEMORY_GRANTS`] for the current attempt.
@@ -121,8 +128,8 @@ pub struct ScriptLimits<'a> {
     work: Cell<Option<u64>>,
 }
 
-/// The items that scripts have worked on, for which they gain time. A loop that is endless by
-/// mistake usually repeats a few keys, and so gains none.
+/// The keys and records that the scripts have worked on. Their number raises the time limit. A loop
+/// that is endless by mistake usually repeats a few keys, and so gains no time by reading them.
 #[derive(Default)]
 struct Progress {
     commands: usize,
@@ -132,11 +139,11 @@ struct Progress {
 }
 
 impl<'a> ScriptLimits<'a> {
-    /// Creates the limits for the scripts of one call.
+    /// Creates the limits that the scripts of one transaction share.
     ///
     /// `time` is CPU time, so a busy machine does not make a script time out. With `None`, there is
-    /// no time limit, and no clock is read. If there is a time limit, a long run calls `is_killed`
-    /// every few milliseconds, and ends when it returns true.
+    /// no time limit, and no clock is read. If there is a time limit, a script that runs on a
+    /// thread of its own calls `is_killed` every few milliseconds, and ends when it returns true.
     pub fn new(
         meter: Option<Meter>,
         time: Option<Duration>,
@@ -159,7 +166,8 @@ impl<'a> ScriptLimits<'a> {
         }
     }
 
-    /// Creates the limits of a conflict function, which gets only one attempt.
+    /// Creates the limits of a conflict function. Unlike a script, such a function is not run again
+    /// with more memory.
     pub(super) fn for_conflict(time: Duration) -> ScriptLimits<'static> {
         ScriptLimits {
             run: Cell::new(MEMORY_GRANTS.len() - 1),
@@ -167,7 +175,8 @@ impl<'a> ScriptLimits<'a> {
         }
     }
 
-    /// Returns the meter if this is a short run.
+    /// Returns the meter if this is a *short run*: the first attempt, with a small fixed limit of
+    /// work, on a thread that serves other clients too.
     fn short(&self) -> Option<&Meter> {
         self.meter.as_ref().filter(|meter| !meter.is_proportional())
     }
@@ -213,8 +222,8 @@ impl<'a> ScriptLimits<'a> {
                 return result;
             }
             // If the script has already used over an eighth of its time, repeating it twice could
-            // make it time out. So go straight to the largest memory grant. The first time, also
-            // reset the used time to zero.
+            // make it time out. So go straight to the largest memory limit. The first time that
+            // this happens, also reset the used time to zero.
             let is_late = self.first_reading.get().is_some()
                 && self.time.is_some_and(|limit| self.used_time() > limit / 8);
             if is_late && !self.has_refunded.replace(true) {
@@ -271,7 +280,8 @@ impl<'a> ScriptLimits<'a> {
             }
             return (!meter.take(units, bytes)).then_some(StopReason::Halted);
         }
-        // A long script is limited by its time, not by its work.
+        // A script that is being repeated as a long run is limited by its time, not by its work. So
+        // ask the meter only for the memory.
         if self.meter.as_ref().is_some_and(|meter| !meter.check(bytes)) {
             return Some(StopReason::Halted);
         }
@@ -313,7 +323,8 @@ impl<'a> ScriptLimits<'a> {
         clock - first
     }
 
-    /// Returns the time limit of a long run, which grows with its [`Progress`].
+    /// Returns the time limit of a script that runs on a thread of its own. The limit grows with
+    /// the keys and records in [`Progress`].
     fn allowed_time(&self) -> Option<Duration> {
         let progress = self.progress.borrow();
         let items = MAX_COUNTED_ITEMS.min(progress.keys.len() + progress.written);
@@ -341,7 +352,9 @@ pub(super) fn allow_work(units: u64) {
     });
 }
 
-/// Extends a short run to [`SHORT_SCRIPT_COMPILE_TIME`] from now, at most once for each call.
+/// Moves the deadline of a short run (the first attempt, on a thread that serves other clients too)
+/// to [`SHORT_SCRIPT_COMPILE_TIME`] from now, so that a stored text can be compiled. Only the first
+/// call for the running limits has an effect.
 pub(super) fn allow_for_compiling() {
     RUNNING.with(|limits| {
         if limits.time.is_some() && limits.short().is_some() && !limits.has_compiled.replace(true) {
@@ -362,7 +375,8 @@ pub(super) fn spend(units: u64) -> mlua::Result<()> {
     })
 }
 
-/// Charges a small step of a Rust library function, such as the conversion of one value.
+/// Counts a small step of a Rust library function, such as the conversion of one value, against the
+/// script's limits. Returns the error that ends the script if it has exceeded a limit.
 #[inline]
 pub(super) fn check() -> mlua::Result<()> {
     spend(4)
@@ -388,8 +402,9 @@ pub(super) fn check_output(length: usize) -> mlua::Result<()> {
     if length > MEMORY_GRANTS[0] { RUNNING.with(|limits| limits.check(0, length)) } else { check() }
 }
 
-/// Inspects the text of an error in the running script. If Lua has run out of memory, and another
-/// attempt can get more, this stops the script, so that it cannot catch the error.
+/// Checks whether an error in the running script says that Lua is out of memory. If so, and if the
+/// script can be run again with a higher memory limit, this stops the script, so that `pcall`
+/// cannot catch the error.
 pub(super) fn inspect_failure(text: &str) {
     if !text.contains("not enough memory") && !text.contains(NO_MEMORY) {
         return;

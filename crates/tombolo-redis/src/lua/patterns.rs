@@ -21,14 +21,16 @@ pub(super) fn install(lua: &Lua, library: &Table) -> mlua::Result<()> {
     library.raw_set("find", lua.create_function(find)?)?;
     library.raw_set("match", lua.create_function(first_match)?)?;
     library.raw_set("gsub", lua.create_function(gsub)?)?;
-    // The prelude wraps this single step into the real `gmatch` iterator.
+    // This function finds only the next match. `prelude.lua` wraps it into the real `gmatch`, which
+    // returns an iterator.
     library.raw_set("gmatch", lua.create_function(next_match)?)
 }
 
-/// The text, the pattern, and two more arguments.
+/// The arguments of a Lua function such as `string.find`: the text, the pattern, and two that
+/// depend on the function.
 type Arguments<A, B> = (Value, Value, A, B);
 
-/// A search of a text.
+/// A search for a pattern in one text.
 struct PatternSearch {
     text: LuaString,
     matcher: Matcher,
@@ -177,8 +179,9 @@ fn next_match(lua: &Lua, arguments: Arguments<usize, ()>) -> mlua::Result<MultiV
     (found.end.max(found.start + 1), search.captures(lua, 1, &found)?).into_lua_multi(lua)
 }
 
-/// Maximum size of a partial `gsub` result outside Lua's accounted memory. A replacement function
-/// can call `gsub` again, so many results may grow at once.
+/// Maximum size of the part of a `gsub` result that is kept in a Rust buffer, where Lua's memory
+/// limit does not count it. The size is small because a replacement function can call `gsub` again,
+/// so many results may grow at once.
 const MAX_GSUB_CHUNK_BYTES: usize = 64 * 1024;
 
 fn gsub(lua: &Lua, arguments: Arguments<Value, Option<f64>>) -> mlua::Result<(LuaString, usize)> {

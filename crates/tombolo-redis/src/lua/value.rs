@@ -19,8 +19,9 @@ const MAX_REPLY_DEPTH: usize = 256;
 /// Maximum number of bytes that Lua allocates for one byte of a request, a reply or a JSON text.
 const MAX_GROWTH: usize = 64;
 
-/// Calls `convert`, which creates Lua values from an input of `bytes` bytes, and runs no Lua code.
-/// Lua's memory limit is lifted meanwhile, unless those values could exceed the limit.
+/// Calls `convert`, which creates Lua values from an input of `bytes` bytes, and must run no Lua
+/// code. If those values surely fit, Lua's memory limit is lifted meanwhile, because `mlua` creates
+/// values five times as fast without a limit.
 pub(super) fn with_memory_for<R>(
     lua: &Lua,
     bytes: usize,
@@ -126,7 +127,8 @@ fn field(lua: &Lua, name: &str, value: impl mlua::IntoLua) -> mlua::Result<Value
 }
 
 /// The names of the fields that give a script's table a reply type other than an array. For
-/// example, `{ err = 'ERR no' }` is an error. Of several such fields, the first one here counts.
+/// example, `{ err = 'ERR no' }` is an error. If a table has several such fields, the one that
+/// comes first in this struct decides.
 pub(super) struct TypeFields {
     err: LuaString,
     ok: LuaString,
@@ -233,7 +235,8 @@ fn as_number(value: &Value) -> Option<f64> {
     value.as_f64().or_else(|| value.as_i64().map(|integer| integer as f64))
 }
 
-/// Counts the items of a table. The callers read them as `bool`, which converts nothing.
+/// Counts the items of a Lua table, and checks the script's limits for each. The callers iterate
+/// over the items as `bool`, because that needs no conversion of strings or tables.
 fn count<T>(mut items: impl Iterator<Item = mlua::Result<T>>) -> mlua::Result<usize> {
     items.try_fold(0, |count, item| item.and_then(|_| limit::check()).map(|()| count + 1))
 }

@@ -62,8 +62,9 @@ pub enum Failure {
          each key only once, and use smaller counts and simpler patterns"
     )]
     TooMuchWork,
-    /// The command has used up the work allowance of a short run. Run it again with a proportional
-    /// allowance, on a thread that may block. No client gets this error.
+    /// The command is too slow for a thread that serves other clients too, and was undone. The
+    /// server repeats it as a *long run*: on a thread that may block, and with a limit of work that
+    /// grows with the data. No client gets this error.
     #[error("ERR the command takes too long for the thread that serves clients")]
     NeedsLongRun,
     /// Blocked clients or a `MOVE` must go first. Run the command again in a moment. No client gets
@@ -118,8 +119,8 @@ impl Failure {
         )
     }
 
-    /// Returns true if a short run was undone, and the server has to repeat the command as a long
-    /// run.
+    /// Returns true if the command was undone, and the server has to repeat it as a *long run*, on
+    /// a thread that may block.
     pub fn needs_long_run(&self) -> bool {
         matches!(self, Failure::OtherDatabase(_) | Failure::NeedsLongRun)
     }

@@ -32,7 +32,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns the size of a command up to which none of its arguments can exceed a limit.
+    /// Returns the lowest of the three limits. A command of at most this size cannot exceed any of
+    /// them.
     fn smallest(self) -> usize {
         self.bulk.min(self.argument).min(self.command)
     }
@@ -110,10 +111,12 @@ pub(super) fn short_length(input: &[u8], at: usize, kind: u8) -> Option<(usize, 
     Some((length, at + end))
 }
 
-/// The fast path for the command at `start`, if it is a RESP array that has arrived entirely and
-/// has only short arguments. Appends the positions of the arguments to `spans`, and returns the
-/// position after the command. Returns `None` for all other input, which the general path then
-/// parses in about three times as long.
+/// The fast path of the parser, about three times as fast as the general one. It handles the
+/// command at `start` if that is a RESP array which has arrived entirely, and whose arguments have
+/// less than 10,000 bytes each.
+///
+/// Appends the positions of the arguments to `spans`, and returns the position after the command.
+/// Returns `None` for all other input.
 #[inline]
 pub(super) fn complete_array(input: &[u8], start: usize, spans: &mut Vec<Span>) -> Option<usize> {
     let (count, mut at) = short_length(input, start, b'*').filter(|(count, _)| *count > 0)?;
@@ -272,7 +275,8 @@ impl Parser {
                     self.cursor = end;
                 }
             }
-            // For an argument that is kept, `dropping` is 0 and this step does nothing.
+            // Discard the bytes of an oversized command. For a normal argument, `dropping` is 0,
+            // and this step does nothing.
             let dropped = self.dropping.min(input.len() - self.cursor);
             self.cursor += dropped;
             self.dropping -= dropped;
@@ -383,10 +387,11 @@ impl Parser {
         Ok(self.finish(if empty { ParseOutcome::Empty } else { ParseOutcome::Command }))
     }
 
-    /// Reports that more input is needed. The parts of a discarded command count as consumed.
+    /// Reports that more input is needed. If the command is oversized and is being discarded, its
+    /// bytes so far are reported as consumed.
     fn pause(&mut self) -> ParseStep {
-        // A kept command must stay in the buffer, because its arguments borrow from it. A discarded
-        // command is consumed, which bounds its memory.
+        // A normal command must stay in the buffer, because its arguments borrow from the buffer.
+        // An oversized command is consumed as it arrives, so it cannot fill the memory.
         let used = if self.oversize.is_some() { mem::take(&mut self.cursor) } else { 0 };
         ParseStep { used, outcome: ParseOutcome::Incomplete }
     }

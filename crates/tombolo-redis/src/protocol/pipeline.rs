@@ -16,7 +16,8 @@ use super::args::{self, Args, Span};
 use super::parser::{Limits, ParseOutcome, ParseStep, Parser, complete_array, short_length};
 use super::reply::ReplyBuffer;
 
-/// Maximum number of commands in a batch. The records of 32 lookups fit into the first-level cache.
+/// Maximum number of commands in a batch. Their keys are prefetched together, and the records of 32
+/// keys fit into the CPU's first-level cache.
 pub const MAX_BATCH_COMMANDS: usize = 32;
 
 /// Maximum size of all commands in a batch, in bytes.
@@ -212,10 +213,11 @@ pub fn each_command<E>(
 
 // ---- Prefetching the keys of a call -------------------------------------------------------------
 
-/// Commands scanned at a time. The records of 32 lookups fit well into the first-level cache.
+/// Maximum number of commands whose keys are prefetched together. The records of 32 keys fit into
+/// the CPU's first-level cache.
 const MAX_SCANNED_COMMANDS: usize = 32;
 
-/// The probable keys of the first commands of a call, for prefetching.
+/// The probable keys of the next few commands in a buffer, for prefetching.
 ///
 /// A lookup in a large table mostly waits for memory. If the records of the next commands are
 /// prefetched together before the first command runs, these waits overlap. This is only an

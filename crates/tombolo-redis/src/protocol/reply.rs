@@ -52,7 +52,8 @@ pub struct ReplyBuffer {
     limit: usize,
     /// True if the current command tried to exceed the length limit.
     overflowed: bool,
-    /// True if the current command has written a push, which looks like any array in RESP2.
+    /// True if the current command has written a push message, as `SUBSCRIBE` does. The bytes alone
+    /// would not tell, because in RESP2 a push looks like any array.
     pushed: bool,
 }
 

@@ -1,9 +1,9 @@
 //! Decodes the values of RDB files and dumps.
 //!
-//! [`type_of`] says whether a form is supported, and [`read_value`] then passes the value's items
-//! to a visitor. No item is kept, because a few compressed bytes can stand for millions of them.
-//! For a value that Tombolo cannot store, such as that of a module, [`skip_value`] finds the end,
-//! so that the rest of the file can still be read.
+//! [`type_of`] says whether a *form* is supported, the byte that gives a value's type and encoding,
+//! and [`read_value`] then passes the value's items to a visitor. No item is kept, because a few
+//! compressed bytes can stand for millions of them. For a value that Tombolo cannot store, such as
+//! that of a module, [`skip_value`] finds the end, so that the rest of the file can still be read.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -18,8 +18,9 @@ use crate::protocol::{parse_float, parse_i64};
 /// Latest time at which a field can expire, in milliseconds since the Unix epoch.
 const MAX_FIELD_EXPIRY: u64 = i64::MAX as u64;
 
-/// Returns the type of the values in this form, or `None` if [`read_value`] cannot read them.
-/// `version` is that of the file, because Redis and Valkey use some numbers for different forms.
+/// Returns the Redis type of a value whose first byte is `form`, or `None` if [`read_value`] cannot
+/// read that encoding. `version` is the file's RDB version, because Redis and Valkey use some of
+/// these bytes for different encodings.
 pub(super) fn type_of(form: u8, version: u16) -> Option<Type> {
     let is_valkey = version >= version::VALKEY_9;
     Some(match form {
@@ -44,7 +45,8 @@ pub(super) fn type_of(form: u8, version: u16) -> Option<Type> {
     })
 }
 
-/// Calls `visit` with each item of a value. Panics if [`type_of`] does not know the form.
+/// Reads a value with the type and encoding `form`, and calls `visit` with each item: the string,
+/// or each element of the collection. Panics if [`type_of`] does not know the form.
 pub(super) fn read_value<E: From<ReadError>>(
     form: u8,
     input: &mut Input<'_, impl Read>,
@@ -175,8 +177,9 @@ fn read_hash<E: From<ReadError>>(
     read_packed(input, packing, |[name, value]| Some(visit(Item::Field(name, value, None))))
 }
 
-/// Reads a packed collection, and calls `visit` with its elements in groups of `N`, such as a field
-/// and its value. `visit` returns `None` if a group is invalid.
+/// Reads a small collection that Redis has packed into one string, such as a listpack. Calls
+/// `visit` with the elements in groups of `N`, such as a field and its value. `visit` returns
+/// `None` if a group is invalid.
 fn read_packed<const N: usize, E: From<ReadError>>(
     input: &mut Input<'_, impl Read>,
     packing: Packing,
@@ -200,11 +203,13 @@ fn read_packed<const N: usize, E: From<ReadError>>(
 // first entry, and stores each id as the difference from a base id. The consumer groups follow the
 // nodes.
 
-/// Flag of an entry that was deleted, but is still in its node.
+/// Flag of a stream entry that was deleted, but whose bytes are still in its listpack.
 const DELETED: i64 = 1;
-/// Flag of an entry that has the field names of its node, and stores only the values.
+/// Flag of a stream entry that stores only its values, because its field names are those at the
+/// beginning of its listpack.
 pub(super) const SAME_NAMES: i64 = 2;
-/// Maximum number of fields in an entry. Each takes some fifty times the memory of its encoding.
+/// Maximum number of fields in a stream entry. A decoded field can take some fifty times the memory
+/// of its encoding.
 const MAX_ENTRY_FIELDS: i64 = 1 << 20;
 
 /// Number of names and values up to which an entry is passed on without an allocation.
@@ -218,8 +223,9 @@ struct EntriesRead {
     last: StreamId,
 }
 
-/// The pending entries of a group that no consumer in the input has listed yet, each with the time
-/// of its latest delivery and its number of deliveries.
+/// The pending entries of a consumer group whose consumer is not known yet. The input first lists
+/// all pending entries, and then each consumer with its ids. The values are the time of the latest
+/// delivery, and the number of deliveries.
 type Unclaimed = BTreeMap<StreamId, (u64, u64)>;
 
 /// Calls `visit` with each item of a stream.
@@ -259,9 +265,11 @@ fn read_stream<E: From<ReadError>>(
 }
 
 impl EntriesRead {
-    /// Returns the number of entries up to `id`, in a stream whose last id is `last`. The oldest
-    /// form does not store how many entries a group has read, and this can be inferred only at
-    /// either end of the stream.
+    /// Returns the number of entries up to `id`, in a stream whose last id is `last`.
+    ///
+    /// The oldest encoding of streams does not store how many entries a group has read, so that
+    /// number is inferred from the group's last delivered `id`. This is only possible at either end
+    /// of the stream. In between, the result is `None`.
     fn up_to(&self, id: StreamId, last: StreamId) -> Option<u64> {
         match id {
             _ if self.count == 0 || id == last => Some(self.count),
@@ -436,8 +444,8 @@ fn id_of(bytes: [u8; 16]) -> StreamId {
 
 // ---- Values that Tombolo cannot store -----------------------------------------------------------
 
-/// Skips a value whose form is not supported, and returns a description of it. Fails if the end of
-/// the value cannot be found.
+/// Skips a value whose type or encoding is not supported, and returns a description of the value.
+/// Fails if the end of the value cannot be found.
 pub(super) fn skip_value(form: u8, input: &mut Input<'_, impl Read>) -> Result<String, ReadError> {
     match form {
         form::MODULE => Ok(format!("a value of the module type {}", skip_module(input)?)),

@@ -10,27 +10,29 @@ use super::format::{form, version};
 use super::item::{Item, StreamItem};
 use crate::lua::Library;
 
-/// The two string lengths whose listpack encoding depends on `Dialect::pads_sizes`. Their prefix
-/// takes 5 bytes.
+/// The two string lengths that servers encode differently in a listpack; see `Dialect::pads_sizes`.
+/// With its prefix of 5 bytes, such a string is an element of exactly 16,383 or 2,097,151 bytes.
 const PADDED_LENGTHS: [usize; 2] = [16_383 - 5, 2_097_151 - 5];
 
 /// The encodings that one server reads. Parse it from a name such as `redis-7.0` or `valkey-9.1.0`.
 /// A name without a version means the newest release.
 ///
-/// The default has the encodings of Redis 7.4, which can store everything except the idempotent
-/// producers of streams.
+/// The default has the encodings of Redis 7.4, which can store everything except the messages that
+/// `XADD … IDMP` remembers for a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dialect {
     /// The version that a file is marked with.
     pub(super) version: u16,
-    /// The form of a hash whose fields expire. `None` if the server has no such hashes.
+    /// The type byte of a hash whose fields expire. `None` if the server has no such hashes.
     pub(super) expiring_hash: Option<u8>,
-    /// True if the element sizes 16,383 and 2,097,151 in a listpack begin with a redundant zero
-    /// byte. Older releases require that byte, and newer ones reject it.
+    /// In a listpack, each element is followed by its size. This is true if the sizes 16,383 and
+    /// 2,097,151 begin with a redundant zero byte. Older releases require that byte, and newer ones
+    /// reject it.
     pub(super) pads_sizes: bool,
-    /// True if Lua has the name `server` besides `redis`.
+    /// True if the server's Lua scripts can use `server` as another name for `redis`.
     pub(super) has_name_server: bool,
-    /// True if a stream can have the messages that XADD IDMP remembers.
+    /// True if the server can load the messages that `XADD … IDMP` remembers for a stream, to
+    /// recognise their retries.
     pub(super) has_producers: bool,
 }
 
@@ -64,7 +66,8 @@ impl Dialect {
             version: match release {
                 (..7, _) => version::REDIS_5,
                 (7, ..2) => version::REDIS_7_0,
-                // Later releases accept their newer forms in a file of this version too.
+                // Later releases accept their newer encodings even in a file that is marked with
+                // this version.
                 _ => version::REDIS_7_2,
             },
             expiring_hash: (release >= (7, 4)).then_some(form::HASH_WITH_EXPIRY),
@@ -93,7 +96,7 @@ impl Dialect {
         }
     }
 
-    /// The form of a stream.
+    /// Returns the type byte with which a stream is written for this server.
     pub(super) fn stream(self) -> u8 {
         match self.version {
             ..version::REDIS_7_0 => form::STREAM,

@@ -1,8 +1,8 @@
 //! Dumps: the payloads of `DUMP`, `RESTORE` and `FUNCTION DUMP`.
 //!
 //! A dump is one encoded value or a sequence of libraries, followed by the RDB version in two bytes
-//! and a CRC-64 in eight. For example, the dump of the string `12` begins with `00 c0 0c`: the form
-//! of a string, and an 8-bit integer.
+//! and a CRC-64 in eight. For example, the dump of the string `12` begins with `00 c0 0c`: the type
+//! byte (*form*) of a string, and an 8-bit integer.
 
 use std::convert::Infallible;
 
@@ -40,7 +40,8 @@ fn unsupported(what: &str) -> Failure {
     Failure::Other(format!("ERR Bad data format: this server cannot read {what}"))
 }
 
-/// Calls `visit` with each item of a dump. Decompression is charged to `meter`.
+/// Calls `visit` with each item of a dump: the string, or each element of the collection. The work
+/// of decompressing is counted against the limit of `meter`.
 ///
 /// # Errors
 ///
@@ -125,8 +126,9 @@ pub fn encode(items: &[Item<'_>]) -> Option<Vec<u8>> {
     dump_of(|visit| items.iter().try_for_each(|item| visit(*item)))
 }
 
-/// Encodes a value whose items `pass` yields. `pass` is called twice, and must yield the same
-/// items.
+/// Returns the dump of a value, or `None` if it has no items. `pass` must call its argument with
+/// each item of the value. `pass` is called twice, first for counting and then for writing, and
+/// must yield the same items both times.
 fn dump_of(
     pass: impl Fn(ItemVisitor<'_, Infallible>) -> Result<(), Infallible>,
 ) -> Option<Vec<u8>> {

@@ -1,7 +1,8 @@
 //! Encodes the values of RDB files and dumps.
 //!
-//! The format has counts before the things that they count, and a hash's form depends on whether
-//! any field expires. To avoid a copy of the value, the caller passes its items twice:
+//! The format has counts before the things that they count, and a hash's *form*, the byte that
+//! gives its type and encoding, depends on whether any field expires. To avoid a copy of the value,
+//! the caller passes its items twice:
 //!
 //! 1. [`ValueOutline::add`] gets each item, and finds the form and the counts.
 //! 2. The caller writes the form, and in a file the key. [`ValueOutline::begin`] then returns an
@@ -17,17 +18,19 @@ use super::format::{PACKED_END, form, version};
 use super::item::{Item, StreamItem};
 use crate::protocol::parse_i64;
 
-/// The result of the first pass over the items of a value.
+/// What must be known about a value before its first byte can be written: its encoding and its
+/// counts. A first pass over the value's items collects this.
 #[derive(Default)]
 pub(super) struct ValueOutline {
     dialect: Dialect,
-    /// `None` while there is no item.
+    /// The byte that gives the value's type and encoding. `None` while there is no item.
     form: Option<u8>,
     count: u64,
     /// The earliest expiry of a field.
     first_expiry: Option<u64>,
     stream: StreamCounts,
-    /// True if a stream has idempotent producers, which the dialect cannot store.
+    /// True if the stream has messages that `XADD … IDMP` remembers, and the target server cannot
+    /// load them, so that they are left out.
     pub(super) loses_producers: bool,
 }
 
@@ -58,23 +61,25 @@ impl ValueOutline {
         });
     }
 
-    /// The form of the value. `None` if it has no items.
+    /// Returns the byte that gives the value's type and encoding. `None` if the value has no items.
     pub(super) fn form(&self) -> Option<u8> {
         self.form
     }
 
-    /// Returns true if fields have expiries, which the dialect cannot store.
+    /// Returns true if some fields of a hash have an expiry, and the target server cannot load such
+    /// expiries, so that they are left out.
     pub(super) fn loses_expiries(&self) -> bool {
         self.first_expiry.is_some() && self.dialect.expiring_hash.is_none()
     }
 
-    /// The time to which the expiries of the fields are relative, if the form has one.
+    /// Returns the earliest expiry of a hash's fields, if the encoding stores each expiry as its
+    /// distance from that time.
     fn base_of_expiries(&self) -> Option<u64> {
         self.first_expiry.filter(|_| self.form == Some(form::HASH_WITH_EXPIRY))
     }
 
-    /// Returns the oldest RDB version that has the value's form. A server rejects a dump whose
-    /// version is newer than its own.
+    /// Returns the oldest RDB version that has the value's encoding. A dump is marked with this
+    /// version, because a server rejects a dump whose version is newer than its own.
     pub(super) fn version(&self) -> u16 {
         match self.form {
             Some(form::STREAM_WITH_PRODUCERS) => version::REDIS_8_6,
@@ -84,7 +89,8 @@ impl ValueOutline {
         }
     }
 
-    /// Writes what comes between the form and the items.
+    /// Writes what comes between the value's type byte and its items, such as their count. Returns
+    /// the encoder for the items.
     pub(super) fn begin(self, out: &mut Vec<u8>) -> Encoder {
         out.extend(self.base_of_expiries().iter().flat_map(|first| first.to_le_bytes()));
         match self.form {
@@ -137,13 +143,14 @@ impl Encoder {
 
 // ---- Streams ------------------------------------------------------------------------------------
 
-/// Maximum number of entries in a node of a stream, and its size limit in bytes. These are Redis's
-/// defaults.
+/// Maximum number of entries in a *node*, and its size limit in bytes. A node is here one listpack
+/// of a stream's entries, as in Redis's radix tree. The limits are Redis's defaults.
 const NODE_ENTRIES: usize = 100;
 const NODE_BYTES: usize = 4_096;
 
-/// The number of entries and bytes that still fit into the current node. Both passes track this, so
-/// that they agree on the number of nodes.
+/// The number of entries and bytes that still fit into the stream's current node (listpack). The
+/// pass that counts and the pass that writes both track this, so that they agree on the number of
+/// nodes.
 #[derive(Default)]
 struct NodeSpace {
     entries: usize,
@@ -164,7 +171,8 @@ impl NodeSpace {
     }
 }
 
-/// The numbers of a stream's nodes and groups, which the first pass counts.
+/// The numbers of a stream's nodes (listpacks of entries) and consumer groups. The format has these
+/// numbers before the data, so a first pass counts them.
 #[derive(Default)]
 pub(super) struct StreamCounts {
     space: NodeSpace,
@@ -182,7 +190,7 @@ impl StreamCounts {
     }
 }
 
-/// A node that is being filled.
+/// A listpack of stream entries that is being filled. Redis calls it a node.
 struct StreamNode {
     base: StreamId,
     names: Vec<Vec<u8>>,
@@ -344,7 +352,7 @@ impl StreamEncoder {
         }
     }
 
-    /// Writes the node or the group that was begun last.
+    /// Writes the listpack of entries, or the consumer group, that is still buffered.
     pub(super) fn flush(&mut self, out: &mut Vec<u8>) {
         if let Some(node) = self.node.take() {
             node.write(self.dialect, out);

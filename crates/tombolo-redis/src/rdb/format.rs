@@ -1,4 +1,5 @@
-//! The constants of the RDB format: versions, forms of values, and opcodes.
+//! The constants of the RDB format: versions, *forms* (the byte that gives a value's type and
+//! encoding), and opcodes (the byte that begins anything else in a file).
 
 use crc::{CRC_64_REDIS, Crc, Digest, Table};
 
@@ -43,8 +44,8 @@ pub(super) mod form {
     pub(crate) const HASH_LISTPACK: u8 = 16;
     pub(crate) const SORTED_SET_LISTPACK: u8 = 17;
     pub(crate) const LIST_OF_LISTPACKS: u8 = 18;
-    /// A stream with the numbers of added and of read entries. Each later form of streams also has
-    /// everything that the earlier ones have.
+    /// A stream with the numbers of added and of read entries. Each later encoding of streams only
+    /// adds fields to the previous one.
     pub(crate) const STREAM_WITH_COUNTS: u8 = 19;
     pub(crate) const SET_LISTPACK: u8 = 20;
     pub(crate) const STREAM_WITH_ACTIVITY: u8 = 21;

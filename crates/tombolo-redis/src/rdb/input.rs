@@ -72,8 +72,9 @@ impl<R: Read> Input<'_, R> {
         checked.ok_or_else(|| self.damaged())
     }
 
-    /// Charges the meter for an allocation that may be far larger than its input. If the meter
-    /// halts, this reports damage, but the executor replaces that error by the meter's.
+    /// Counts an allocation that may be far larger than its input against the transaction's limits
+    /// of work and memory. If a limit is reached, this reports the input as damaged. The executor
+    /// then replaces that error by the error for the limit.
     pub(super) fn charge(&self, bytes: usize) -> Result<(), ReadError> {
         let is_allowed = self.meter.is_none_or(|meter| meter.take(bytes as u64 / 4, bytes));
         self.valid(is_allowed.then_some(()))
@@ -242,7 +243,7 @@ enum StoredElement<'a> {
     Text(&'a [u8]),
 }
 
-/// The form of a small collection.
+/// The encodings in which Redis packs a small collection into one string.
 #[derive(Clone, Copy)]
 pub(super) enum Packing {
     /// The form that Redis uses since version 7.0.
@@ -348,8 +349,9 @@ fn listpack_element<'a>(rest: &mut &'a [u8]) -> Option<StoredElement<'a>> {
         0xf4 => StoredElement::Number(integer(rest, 8)?),
         _ => return None,
     };
-    // Skip the element's trailing size, which serves readers that iterate backwards.
-    // It has digits of 7 bits. Redis 7 begins some sizes with a needless 0; later servers do not.
+    // Skip the element's trailing size, which serves readers that iterate backwards. The size takes
+    // one byte for each 7 bits. Redis 7 begins some sizes with a needless zero byte, and later
+    // servers do not.
     let digits = (before - rest.len()).ilog2() as usize / 7 + 1;
     let width = digits + usize::from(digits > 1 && rest.first() == Some(&0));
     rest.split_off(..width)?;

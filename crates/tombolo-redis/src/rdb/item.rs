@@ -56,9 +56,9 @@ pub enum Item<'a> {
     Stream(StreamItem<'a>),
 }
 
-/// A part of a stream. The entries come first, then the head, then the groups. Each group is
-/// followed by its consumers, and each consumer by its pending entries. The producers come last, if
-/// the stream has had any.
+/// A part of a stream. The items come in this order: the entries, the `Head`, and the groups. Each
+/// group is followed by its consumers, and each consumer by its pending entries. `Producers` comes
+/// last, if the stream has ever used `XADD … IDMP`.
 ///
 /// Times are milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,18 +70,20 @@ pub enum StreamItem<'a> {
     Head { last: StreamId, max_deleted: StreamId, added: u64 },
     /// A consumer group, with the number of entries that it has read, if that is known.
     Group { name: &'a [u8], last_delivered: StreamId, read: Option<u64> },
-    /// A consumer, with the times of its latest attempt and of its latest success.
+    /// A consumer. `seen` is the time of its latest attempt to read or claim entries, and `active`
+    /// the time at which such an attempt last succeeded.
     Consumer { group: &'a [u8], name: &'a [u8], seen: u64, active: Option<u64> },
     /// An entry that was delivered, and not acknowledged. The stream may no longer have it.
     Pending { group: &'a [u8], consumer: &'a [u8], id: StreamId, delivered: u64, deliveries: u64 },
-    /// The messages that XADD IDMP remembers.
+    /// The recent messages of each producer, which `XADD … IDMP` remembers to recognise a retry.
     Producers(Producers<'a>),
 }
 
 /// Receives the items of a value. If it returns an error, no further items follow.
 pub(super) type ItemVisitor<'s, E> = &'s mut dyn FnMut(Item<'_>) -> Result<(), E>;
 
-/// Calls `visit` with each item of a value. Every call for one value passes the same items.
+/// Calls `visit` with each item of a value. For the same value, this always passes the same items,
+/// which the two passes of the encoder rely on.
 pub(super) fn each_item<E>(value: &Value<'_>, visit: ItemVisitor<'_, E>) -> Result<(), E> {
     let millis = |at: SystemTime| millis_at(at).0.min(MAX_REDIS_FIELD_EXPIRY);
     match value {
@@ -120,7 +122,8 @@ fn each_of_stream<E>(stream: &Stream, visit: ItemVisitor<'_, E>) -> Result<(), E
     visit_producers(Producers { dedup_limits: stream.dedup_limits(), messages, counts }, visit)
 }
 
-/// Passes the producers of a stream, unless it has never had any.
+/// Calls `visit` with the messages that `XADD … IDMP` remembers for a stream, unless the stream has
+/// never used that feature.
 pub(super) fn visit_producers<E>(
     producers: Producers<'_>,
     visit: ItemVisitor<'_, E>,
@@ -134,9 +137,9 @@ pub(super) fn visit_producers<E>(
 fn each_of_group<E>(of: &Group<'_>, visit: ItemVisitor<'_, E>) -> Result<(), E> {
     let all = || StreamId::MIN..=StreamId::MAX;
     let group = of.name();
-    // After a partition, each side may have delivered other entries, but RDB has only one last
-    // delivered id. Use the id up to which all entries were delivered. Later entries may then be
-    // delivered twice, but none is lost.
+    // During a partition, each side may have delivered different entries, so the delivered entries
+    // can have gaps. But RDB has only one last delivered id. Use the id up to which all entries
+    // were delivered. Later entries may then be delivered twice, but none is lost.
     let last_delivered = of.delivered_through();
     let read = of.entries_read().filter(|_| last_delivered == of.last_delivered());
     visit(Item::Stream(StreamItem::Group { name: group, last_delivered, read }))?;

@@ -51,7 +51,8 @@ pub struct Unsupported {
     /// The database of the key.
     pub database: u64,
     /// The key that the data belongs to, if any. If the reader has also returned an [`Entry::Key`]
-    /// for it, then its value is complete, and only an attachment was skipped.
+    /// for this key, then the key's value is complete, and only additional data was skipped, such
+    /// as a module's metadata.
     pub key: Option<Vec<u8>>,
     /// A description, such as `a value of the module type ReJSON-RL`.
     pub what: String,
@@ -80,11 +81,12 @@ pub struct Reader<'r> {
     /// True if a module has attached something to the next key.
     has_metadata: bool,
     latest_key: Vec<u8>,
-    /// The form of the latest key's value, until that is read.
+    /// The type byte of the latest key's value, while that value has not been read yet.
     unread: Option<u8>,
     /// The parts of the latest key that were skipped, until they are reported.
     left_out: Vec<&'static str>,
-    /// The member that KeyDB's next expiry is for.
+    /// KeyDB stores a member's expiry as two auxiliary fields: the member, and then the time. This
+    /// is the member, until its time has been read.
     member: Option<Vec<u8>>,
     has_checksum: bool,
     has_ended: bool,

@@ -4,10 +4,10 @@
 //! not fit into a command. So an import sends a collection in *pieces*: it restores the first one
 //! with `REPLACE`, and the others with `APPEND`. Each piece is a valid dump by itself.
 //!
-//! A node stores a large collection as pages of sorted elements. It can build the pages of a piece
-//! without its table's lock, but only if the piece's elements sort after those that the key already
-//! has. The elements of a list and the entries of a stream come in that order. The members of a
-//! large hash, set or sorted set are collected and sorted first.
+//! A Tombolo node stores a large collection as *pages*: blocks of a few KB with sorted elements. It
+//! can build the pages of a piece without its table's lock, but only if the piece's elements sort
+//! after those that the key already has. The elements of a list and the entries of a stream come in
+//! that order. The members of a large hash, set or sorted set are collected and sorted first.
 //!
 //! The caller passes the key to [`Splitter::begin`] and each item to [`Splitter::add`], and calls
 //! [`Splitter::finish`] at the end of the value. It takes the [pieces](Splitter::next_piece) after
@@ -39,37 +39,39 @@ const MAX_PIECE_BYTES: usize = 512 << 10;
 /// Upper bound of the bytes that the encoding of a list adds to an element.
 const ELEMENT_OVERHEAD: usize = 5;
 
-/// Number of items up to which a piece is small. The members of a small collection keep their
-/// order, because clients can see it.
+/// A piece with at most this many items counts as small. The members of a small collection are not
+/// sorted, but keep the order that they had in Redis, because clients can see that order.
 const MAX_SMALL_ITEMS: usize = 1_024;
 
-/// Maximum memory for the members that are sorted together, in bytes. The remaining members of a
-/// larger collection fall between those already restored, so the node inserts them one by one,
-/// which is slower.
+/// Maximum memory for the members that are sorted together, in bytes. A larger collection is sorted
+/// in several batches. The members of a later batch fall between those already restored, so the
+/// node inserts them one by one, which is slower.
 const MAX_SORTED_BYTES: usize = 256 << 20;
 
 /// The error of `RESTORE` if the entries of a stream are appended for the second time.
 pub const APPENDED_BEFORE: &str = "ERR the id must be higher than the last one of the stream";
 
-/// Some of the items of a collection.
+/// One dump with some of a collection's items, small enough for one `RESTORE`.
 #[derive(Debug)]
 pub struct Piece {
     /// The payload for `RESTORE`.
     pub dump: Vec<u8>,
     /// True for the first piece of its collection.
     pub is_first: bool,
-    /// True if the piece has so few items that building pages for it gains nothing.
+    /// True if the piece has only a few items. The node then gains nothing from packing them into
+    /// its storage format in advance, outside of the table's lock.
     pub is_small: bool,
     /// The number of elements in earlier pieces, if the collection is a list.
     pub earlier_elements: Option<usize>,
 }
 
-/// Turns the items of a collection into pieces. One splitter can be reused for many collections.
+/// Turns the items of a collection into pieces: dumps that are each small enough for one `RESTORE`.
+/// One splitter can be reused for many collections.
 #[derive(Default)]
 pub struct Splitter {
     /// Length of the collection's key, in bytes.
     key_length: usize,
-    /// The form of the collection's dumps. `None` before its first item.
+    /// The type byte of the collection's dumps. `None` before its first item.
     form: Option<u8>,
     /// The encoded members that have not been put into a piece yet.
     bytes: Vec<u8>,
@@ -82,7 +84,7 @@ pub struct Splitter {
 
 /// A member in [`Splitter::bytes`].
 struct EncodedMember {
-    /// See [`CollectionType::page_order`].
+    /// The number by which a node's store sorts this member; see [`CollectionType::page_order`].
     order: u64,
     bytes: Range<usize>,
 }
@@ -208,8 +210,9 @@ impl Splitter {
     fn add_to_stream(&mut self, item: StreamItem<'_>) {
         self.form = Some(form::STREAM);
         let StreamPiece { items, bytes, nodes, .. } = &self.stream;
-        // Begin a new piece for the groups. Creating a group reads the stream, and after such a
-        // read the node could not use prebuilt pages for the entries of the same piece.
+        // Begin a new piece for the consumer groups. Creating a group reads the stream. After such
+        // a read, the node would have to insert the entries of the same piece one by one, instead
+        // of as pages that it has built in advance.
         let begins_groups = matches!(item, StreamItem::Group { .. }) && !nodes.is_empty();
         let is_head = matches!(item, StreamItem::Head { .. });
         if !is_head && !self.fits(items + 1, bytes + estimated_size(item))
@@ -228,7 +231,8 @@ impl Splitter {
     }
 }
 
-/// Returns about the bytes that an item of a stream takes in a dump, or in the records of a node.
+/// Estimates the bytes that an item of a stream takes, either in a dump or once a Tombolo node has
+/// stored it.
 fn estimated_size(item: StreamItem<'_>) -> usize {
     let id = size_of::<StreamId>();
     match item {
@@ -249,8 +253,9 @@ fn estimated_size(item: StreamItem<'_>) -> usize {
 #[derive(Default)]
 struct StreamPiece {
     items: usize,
-    /// The sum of [`estimated_size`] for the items. The lengths of `nodes` and `groups` would leave
-    /// out the node and the group that the encoders have not written yet.
+    /// The sum of [`estimated_size`] for the items. The lengths of `nodes` and `groups` cannot
+    /// serve instead, because the encoders still buffer the latest listpack of entries and the
+    /// latest group.
     bytes: usize,
     counts: StreamCounts,
     /// The encoder of the entries, whose output is `nodes`. The groups have their own encoder and
@@ -263,8 +268,9 @@ struct StreamPiece {
     context: StreamContext,
 }
 
-/// What each later piece of a stream must repeat from the items so far, to be a valid dump by
-/// itself.
+/// The earlier items of a stream that a later piece must repeat, to be a valid dump by itself. For
+/// example, a piece that begins with a pending entry must first repeat that entry's group and
+/// consumer.
 #[derive(Default)]
 struct StreamContext {
     /// The fields of [`StreamItem::Head`]. Until that item comes, they describe the entries so far.

@@ -18,8 +18,9 @@ use crate::lua::Library;
 /// Name of the auxiliary fields that each describe something that was left out of the file.
 pub const LEFT_OUT: &str = "tombolo-left-out";
 
-/// Name of the auxiliary fields that warn of data which is in the file, but will no longer
-/// disappear with its lease or node.
+/// Name of the auxiliary fields that warn of data which will outlive its owner. In Tombolo, a
+/// record can disappear when its lease ends or its node goes down. In Redis, the exported data
+/// stays.
 pub const WARNING: &str = "tombolo-warning";
 
 /// Number of bytes that are buffered before they are written to the sink.
@@ -33,7 +34,8 @@ pub struct Writer<W> {
     dialect: Dialect,
     /// The number of hashes that were written without the expiries of their fields.
     without_expiries: u64,
-    /// The number of streams that were written without their producers.
+    /// The number of streams that were written without the messages that `XADD … IDMP` remembers,
+    /// because the target server cannot load those.
     without_producers: u64,
     sink: W,
     checksum: RunningChecksum,

@@ -40,7 +40,7 @@ struct ReadOptions<'a> {
     count: i64,
     /// The milliseconds after BLOCK.
     block: Option<u64>,
-    /// The group and the consumer. `None` exactly for XREAD.
+    /// The names of the group and the consumer of an `XREADGROUP`. `None` for `XREAD`.
     reader: Option<[&'a [u8]; 2]>,
     skips_acknowledgement: bool,
     /// The milliseconds after `CLAIM`: a pending entry that has been idle for so long is delivered
@@ -153,7 +153,8 @@ fn parse_idle(text: &[u8]) -> Result<u64, Failure> {
     }
 }
 
-/// Returns the consumer group of an `XREADGROUP`, which is the name of its wait queue.
+/// Returns the consumer group of an `XREADGROUP`. Blocked clients of one group compete for the same
+/// entries, so the group's name is also the name of the queue in which they wait.
 pub(super) fn read_group_name(args: Args<'_>) -> &[u8] {
     ReadOptions::parse(args).ok().and_then(|options| options.reader).map_or(&[], |[group, _]| group)
 }
@@ -165,7 +166,7 @@ fn option_arg_count(option: &[u8]) -> Option<usize> {
 }
 
 /// Returns the positions of the keys in `key … id …`, which begins at position `first`. The range
-/// is empty if keys and ids are unbalanced.
+/// is empty if the numbers of keys and of ids cannot be equal.
 fn keys_from(args: Args<'_>, first: usize) -> Range<usize> {
     let arg_count = args.len() - first;
     if arg_count.is_multiple_of(2) { first..first + arg_count / 2 } else { 0..0 }
@@ -331,8 +332,9 @@ fn pin(txn: &mut Transaction<'_>, args: Args<'_>) -> Command {
     command
 }
 
-/// Returns the stream under `key` with all entries that this node has. While the table is catching
-/// up, `Transaction::stream` hides entries from readers, because earlier ones may still be missing.
+/// Returns the stream under `key` with all entries that this node has. `Transaction::stream` may
+/// show fewer: while a large sync is still arriving, it hides entries from readers, because earlier
+/// entries may still be missing.
 fn unfiltered_stream(txn: &mut Transaction<'_>, key: &[u8]) -> Option<Stream> {
     txn.elements(key, CollectionType::Stream).ok().map(Stream::from)
 }
@@ -346,8 +348,9 @@ fn has_entries(txn: &mut Transaction<'_>, args: Args<'_>, keys: Range<usize>) ->
     })
 }
 
-/// Returns true if a blocked `XREADGROUP` has a new entry to deliver. Also if its stream or group
-/// is gone, so that the command runs and fails.
+/// Returns true if a blocked `XREADGROUP` should be tried again, because there is a new entry to
+/// deliver. Also returns true if its stream or group is gone, so that the command runs and replies
+/// with the error.
 fn may_deliver(txn: &mut Transaction<'_>, args: Args<'_>, keys: Range<usize>) -> bool {
     let Ok(ReadOptions { reader: Some([name, _]), .. }) = ReadOptions::parse(args) else {
         return true;
@@ -358,7 +361,8 @@ fn may_deliver(txn: &mut Transaction<'_>, args: Args<'_>, keys: Range<usize>) ->
     })
 }
 
-/// Implements [`ClaimWait::next_idle`].
+/// Returns the earliest time at which a pending entry will have been idle long enough for
+/// `XREADGROUP … CLAIM` to take it; see [`ClaimWait::next_idle`].
 fn next_idle(txn: &mut Transaction<'_>, args: Args<'_>) -> Option<u64> {
     let options = ReadOptions::parse(args).ok()?;
     let [name, _] = options.reader?;
@@ -401,7 +405,8 @@ fn parse_xgroup_options(args: Args<'_>) -> Result<(Option<u64>, bool), Failure> 
     Ok((read, creates))
 }
 
-/// Opens the stream of a subcommand, which must exist unless `creates`.
+/// Opens the stream of an `XGROUP` subcommand for writing. The stream must exist unless `creates`
+/// is set (`MKSTREAM`).
 fn open_stream<'t, 'a>(
     txn: &'t mut Transaction<'a>,
     args: Args<'t>,

@@ -312,9 +312,10 @@ fn xtrim(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) -> 
 /// Splits a large `XTRIM` into two commands: the first removes one chunk, and the second removes
 /// the rest.
 ///
-/// The first command is exact. At least one more chunk is left for the second, so an approximate
-/// trim (`~`) stops where it would have stopped without the split. A trim with `DELREF` or `ACKED`
-/// is never split.
+/// The first command is an exact trim, even if the client's is approximate (`~`). The trim is split
+/// only if at least one more chunk is left for the second command. So an approximate trim still
+/// stops where it would have stopped without the split. A trim with `DELREF` or `ACKED` is never
+/// split.
 fn split_xtrim(txn: &mut Transaction<'_>, args: Args<'_>) -> Result<RemovalSplit, Failure> {
     let options = AddOrTrimOptions::parse(args)?;
     let stream = txn.stream_mut(args.at(1))?.stream()?;
@@ -429,7 +430,8 @@ fn xrange(
 
 // ---- XDELEX and XACKDEL, and their options KEEPREF, DELREF and ACKED ----------------------------
 
-/// The replies for an id that is unknown, that was removed, and that a group still needs.
+/// The replies of `XDELEX` and `XACKDEL` for one id: the entry is unknown, it was removed, or it
+/// stays because a consumer group still needs it.
 const ID_UNKNOWN: i64 = -1;
 const ID_REMOVED: i64 = 1;
 const ID_STILL_REFERENCED: i64 = 2;
@@ -555,8 +557,9 @@ impl<'a> IdempotencyOption<'a> {
         Err(Failure::Other(format!("ERR syntax error, {option} requires a non-empty {empty} ID")))
     }
 
-    /// Returns the name of the message with these fields. The order of the fields does not affect
-    /// it.
+    /// Returns the name by which a repeated message is recognised: the name that the client has
+    /// given with `IDMP`, or else a hash of `fields`. The order of the fields does not affect the
+    /// hash.
     ///
     /// Dumps contain these names, so the hash must be the one that Redis computes on x86-64.
     fn name<'f>(self, mut fields: impl Iterator<Item = &'f [u8]>) -> Cow<'a, [u8]> {
@@ -655,8 +658,8 @@ fn xinfo_stream(
     let nodes = stream.len().div_ceil(RADIX_NODE_ENTRIES);
     let dedup_limits = stream.dedup_limits();
     let [added, repeated] = stream.message_counts();
-    // Clients from before Redis 8.6 reject a reply with further fields, so add these only if the
-    // stream has used idempotent producers.
+    // Clients from before Redis 8.6 reject a reply with fields that they do not know. So add the
+    // fields about `IDMP` only if the stream has used that feature.
     let has_producers = added > 0 || dedup_limits != DedupLimits::default();
     reply.map(if listed.is_some() { 9 } else { 10 } + if has_producers { 6 } else { 0 });
     reply.field("length").count(stream.len());
@@ -883,8 +886,8 @@ fn wrong_options(args: Args<'_>) -> Failure {
     ))
 }
 
-/// Announces `xgroup-createconsumer` if the group lacks the consumer. Call this before a command
-/// that creates consumers implicitly.
+/// Creates the keyspace notification `xgroup-createconsumer` if the group lacks the consumer. Call
+/// this before a command that creates consumers implicitly.
 fn announce_if_new(txn: &mut Transaction<'_>, [key, group, consumer]: [&[u8]; 3]) {
     let lacks =
         |stream: Stream| stream.group(group).is_some_and(|it| it.consumer(consumer).is_none());
