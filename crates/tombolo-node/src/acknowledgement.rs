@@ -22,11 +22,12 @@ pub enum Ack {
     /// Wait for every node that was connected at the time of the write. This is the default.
     ///
     /// The write stops waiting for a node that goes down or becomes unresponsive, so it also
-    /// succeeds in a network partition. If the connection to a node keeps breaking, writes do not
-    /// wait for that node until it has caught up.
+    /// succeeds in a network partition. If the connection to a node keeps breaking, writes skip
+    /// that node until it has fetched the writes that it missed.
     ///
-    /// In a [zonal](crate::Consistency::Zonal) table, only the nodes of this node's site count.
-    /// Nodes with which the table has a blocked merge never count.
+    /// In a [zonal](crate::Consistency::Zonal) table, only the nodes of this node's site count. A
+    /// node also does not count while the table's merge with that node is blocked, which means that
+    /// the two keep separate data after a partition until an operator decides.
     #[default]
     All,
     /// Do not wait for other nodes. They receive the write in the background. A stream of such
@@ -38,8 +39,9 @@ pub enum Ack {
     Count(usize),
     /// Wait for every node of the cluster, including nodes that are down. The write waits until
     /// each such node has returned, has been replaced by a restarted process with its name, or has
-    /// been forgotten. This mode relies on progress reports that nodes send every 100 ms, so it is
-    /// slower than [`Ack::All`] even when all nodes are up.
+    /// been forgotten, that is, removed from the cluster's list of nodes. This mode relies on
+    /// progress reports that nodes send every 100 ms, so it is slower than [`Ack::All`] even when
+    /// all nodes are up.
     Stable,
 }
 
@@ -127,7 +129,7 @@ impl AckTimeout {
     /// [`Ack::Count`]. Returns `None` if the field `missing` already explains the timeout, as it
     /// does for [`Ack::All`].
     pub fn shortfall(&self) -> Option<String> {
-        // The 1 stands for this node.
+        // `by` lists only the other nodes, so add 1 for this node.
         let have = 1 + self.by.len();
         let there = have + self.missing.len();
         match self.wanted {

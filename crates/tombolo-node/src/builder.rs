@@ -4,7 +4,8 @@
 //!
 //! 1. Check the settings, and open the port.
 //! 2. Lock the data directory, and check its files.
-//! 3. Choose the identity of this process, whose start time is later than that of its predecessor.
+//! 3. Choose the identity of this process: the node's name and a start time. That time is later
+//!    than the start time of the *predecessor*, the previous process that ran under this name.
 //! 4. Create the [`Engine`], and load the snapshots and the Raft log.
 //! 5. Start the tasks that accept and dial links.
 //! 6. Wait until the known addresses have been tried, because a peer may reply that the node's name
@@ -14,7 +15,8 @@
 //! table while it loads, and a peer must not conclude from a handshake that this node lacks a
 //! table.
 //!
-//! The start does not wait until the node has joined its cluster. Opening a table does.
+//! The start does not wait until the node has joined its cluster. Only a call that opens a table
+//! waits for that.
 
 use crate::acknowledgement::Ack;
 use crate::callback::events::{Hook, NodeEvent};
@@ -93,7 +95,8 @@ pub struct NodeBuilder {
 
 debug_as!(NodeBuilder, node, name: node.name, listen: node.listen, join: node.join);
 
-/// Files of a node's certificate for other nodes.
+/// The files with which a node authenticates its TLS connections to other nodes: its certificate,
+/// its private key, and the certificate of the CA.
 #[cfg(feature = "tls")]
 struct CertificateFiles {
     certificate: PathBuf,
@@ -335,9 +338,13 @@ impl NodeBuilder {
         self
     }
 
-    /// Promises the other nodes that the server on this node creates only strict tables under these
-    /// Redis database numbers. If all nodes make that promise, a strict table can get such a number
-    /// even while some nodes are unreachable. Default: none.
+    /// Declares to the other nodes that the server on this node uses these Redis database numbers
+    /// only for strict tables.
+    ///
+    /// Before a strict table gets a number, every node must normally confirm that it will not give
+    /// the number to an ordinary table. If all nodes have declared the number here, no confirmation
+    /// is needed, so a strict table can get the number even while some nodes are unreachable.
+    /// Default: none.
     #[must_use]
     pub fn strict_numbers(mut self, numbers: impl IntoIterator<Item = u8>) -> Self {
         self.strict_numbers = numbers.into_iter().collect();
@@ -346,7 +353,7 @@ impl NodeBuilder {
 
     /// Makes the node announce and accept these protocol versions, as if it ran another release.
     /// The formats stay those of this release. This exists for tests of rolling upgrades, which
-    /// need a next release before there is one. Default: [`Node::PROTOCOLS`].
+    /// have to imitate a future release. Default: [`Node::PROTOCOLS`].
     ///
     /// # Panics
     ///
@@ -367,6 +374,9 @@ impl NodeBuilder {
     }
 
     /// Makes the node report a start time later than `moment`, regardless of the machine's clock.
+    /// Of two processes with the same node name, the peers accept the one with the later start
+    /// time. So use this after [`StopReason::Outranked`](crate::StopReason::Outranked), when a
+    /// wrong clock has made the previous process look newer.
     #[must_use]
     pub fn started_after(mut self, moment: SystemTime) -> Self {
         self.started_after = crate::clock::micros_at(moment);
@@ -493,8 +503,8 @@ impl NodeBuilder {
         };
         let node = self.boxed_launch(&runtime, thread).await?;
         let started = async {
-            // Until the known addresses were tried, the node may learn that its name is taken, and
-            // stop.
+            // Wait until the node has dialled all addresses that it knows. A peer may reply that
+            // another process has this node's name, and then the start must fail.
             while !node.engine().machine().lock().has_started() {
                 timer::sleep(Duration::from_millis(5)).await;
             }
@@ -615,7 +625,8 @@ impl NodeBuilder {
         };
         let host = RegistryHost {
             me: id.incarnation(),
-            // The scan seed derives from the secret, so outsiders cannot craft keys that collide.
+            // `scan_seed` seeds the hash that orders the keys in a scan. It derives from the
+            // cluster secret, so that outsiders cannot craft keys whose hashes collide.
             scan_seed: secrets.first().map_or(0, |secret| secret.derive("tombolo scan order 1")),
             limits,
             index: Arc::clone(&registry),
@@ -649,7 +660,9 @@ impl NodeBuilder {
         }
     }
 
-    /// Returns the sources of addresses, and the number of nodes that the settings expect.
+    /// Returns the discovery backends, which supply the addresses of other nodes, including one
+    /// backend for the `join` addresses. Also returns how many nodes the cluster should have,
+    /// judging by the settings `expect` and `join`.
     fn backends(&mut self) -> Result<(Vec<Box<dyn Discovery>>, ExpectedSize), StartError> {
         let mut backends = take(&mut self.discovery);
         if !self.join.is_empty() {
@@ -742,8 +755,10 @@ impl NodeBuilder {
     }
 }
 
-/// Returns the identity of the process that wrote the snapshots, if any, and that of this process.
-/// The start time of this process is the later one, even if the clock was set back.
+/// Returns two identities: that of the *predecessor*, the earlier process of this node that wrote
+/// the snapshots, if any, and that of this process. This process gets a later start time than the
+/// predecessor, even if the clock was set back, because peers accept only the newest process of a
+/// name.
 fn predecessor_and_id(
     name: String,
     found: Option<&CheckedSnapshots>,
@@ -789,7 +804,8 @@ fn check_name(name: &str) -> Result<(), StartError> {
     Ok(())
 }
 
-/// Removes duplicates from the accepted values. The preferred one stays first.
+/// Removes duplicates from a list of accepted secrets or cluster names, and fails if too many
+/// remain. The first value, which is the one that the node prefers, stays first.
 fn distinct<T: PartialEq>(what: &'static str, values: Vec<T>) -> Result<Vec<T>, StartError> {
     let mut distinct: Vec<T> = Vec::new();
     for value in values {
@@ -803,9 +819,10 @@ fn distinct<T: PartialEq>(what: &'static str, values: Vec<T>) -> Result<Vec<T>, 
     Ok(distinct)
 }
 
-/// Returns the name of the machine, with the port of `address`.
+/// Returns the name for a node that was given none: the machine's host name and the port of
+/// `address`, as in `web1-7381`.
 fn default_name(address: &str) -> String {
-    // A hardened service does not see `/proc/sys`.
+    // A sandboxed system service may not see `/proc/sys`, so `/etc/hostname` is the fallback.
     let files = ["/proc/sys/kernel/hostname", "/etc/hostname"];
     let name = files.iter().find_map(|file| disk::read_to_string(file).ok()).unwrap_or_default();
     let name = name.trim();

@@ -21,14 +21,17 @@ use tombolo_io::current;
 pub use tombolo_data::time::moment;
 pub(crate) use tombolo_data::time::{ClockOffset, after_epoch, millis_at};
 
-/// Returns the cluster time, in whole milliseconds. A record's expiry is compared with it. The
-/// cluster time does not follow a jump of this machine's clock, as long as a node of this process
-/// knows other nodes whose clocks are right.
+/// Returns the cluster time, in whole milliseconds. This is the time on which most nodes agree, and
+/// by which records expire.
+///
+/// If this machine's clock jumps, the cluster time does not follow, provided that a node in this
+/// process knows other nodes whose clocks are right.
 pub fn cluster_time() -> SystemTime {
     moment(now())
 }
 
-/// Returns the cluster time; see [`ClusterClock`].
+/// Returns the cluster time, on which most nodes agree: this machine's monotonic time plus a
+/// correction. See [`ClusterClock`].
 #[inline]
 pub fn now() -> Millis {
     now_and_nanos().0
@@ -49,8 +52,9 @@ pub(crate) fn wall() -> Millis {
     Millis(since_epoch().as_millis() as u64)
 }
 
-/// Sets the correction of [`now`] to the one that a node has agreed on with its peers. All nodes of
-/// a process share the correction, because they share the machine's clock.
+/// Stores the correction that [`now`] adds to the monotonic time to get the cluster time. `clock`
+/// has the correction that this node has agreed on with its peers. If several nodes run in one
+/// process, they share the stored correction, because they share the machine's clock.
 pub(crate) fn set_cluster_time(clock: &ClusterClock) {
     current().correction().store(clock.ahead(), Relaxed);
 }

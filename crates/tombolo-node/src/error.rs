@@ -49,8 +49,9 @@ pub enum WriteError {
          memory limit (max-memory) on every node"
     )]
     MemoryFull,
-    /// The operation does not fit the table's kind: it is a bag operation on a table that is not a
-    /// bag, or the reverse. Contains the table's kind.
+    /// The operation does not fit the table's kind. Either it is an operation for bags (tables with
+    /// several values for each key) and the table is not a bag, or the reverse. Contains the
+    /// table's kind.
     #[error(
         "this operation does not work on a table with kind={0}: a bag has operations to add and \
          remove single values, and kind=set and kind=ordered_set have operations to put a key's \
@@ -83,8 +84,9 @@ pub enum WriteError {
     /// returns the reason. Start a new node.
     #[error("the node has stopped")]
     Stopped,
-    /// A write that cannot wait was used on an `ordered` table, whose writes must go through the
-    /// leader. Only methods of `tombolo_node::RawTable` return this error.
+    /// A synchronous write method was called on an `ordered` table. The writes of such a table must
+    /// go through the leader, so they need an asynchronous method. Only methods of
+    /// `tombolo_node::RawTable` return this error.
     #[error(
         "writes to this table go through the leader, so they cannot be applied immediately; use \
          an asynchronous method, such as `write`"
@@ -98,16 +100,18 @@ pub enum WriteError {
     )]
     NotLeader,
 
-    /// The write depends on the value of a key that has an unresolved conflict. The table's
-    /// conflict function is missing on this node, has panicked, hangs, or keeps all values, as the
-    /// policy `merge_only` does.
+    /// The write depends on the value of a key that has an unresolved conflict: the key was written
+    /// concurrently, and no value has been chosen. That happens if the table's conflict function is
+    /// missing on this node, has panicked or hangs, or if the policy keeps all values, as
+    /// `merge_only` does.
     ///
     /// Retry, or replace the conflicting values with a plain write or with
     /// `Table::resolve`.
     #[error("{}", TransactionError::Unresolved)]
     Unresolved,
-    /// A [guarded](crate::NodeDownEvent::guarded) cleanup tried to change the value or expiry of a
-    /// record that the other node may have written after it returned. The record is unchanged.
+    /// An `on_node_down` hook, writing through its [guarded](crate::NodeDownEvent::guarded) handle,
+    /// tried to change the value or expiry of a protected record. A record is protected if the node
+    /// that went down may have written it after coming back. The record is unchanged.
     #[error("{}", TransactionError::Protected)]
     Protected,
     /// The operation is not valid for the key's current value, or for this table. For example, it
@@ -142,8 +146,8 @@ pub enum WriteError {
         /// The name of the node that the write was last sent to.
         leader: String,
     },
-    /// The write was applied, but its result is lost: the leader failed, and the result was too
-    /// large to be kept for that case. Do not repeat the write.
+    /// The write was applied, but its return value is lost. The leader failed before it replied,
+    /// and the value was too large to be stored for a repeated request. Do not repeat the write.
     #[error(
         "the write took effect, but its result was lost when the leader failed; do not repeat the \
          write"
@@ -243,9 +247,10 @@ pub enum StopReason {
         /// Identity of the newer process.
         by: String,
     },
-    /// The node was restarted, but by the clocks it started earlier than its previous process, so
-    /// the peers treat it as outdated. Either the clock of the previous process was ahead, or this
-    /// machine's clock is behind. Start the node again, and pass `started` to
+    /// The node was restarted, but its start time is earlier than that of its previous process. The
+    /// peers accept only the newest process of a node name, so they refuse this process. Either the
+    /// clock of the previous process was ahead, or this machine's clock is behind. Start the node
+    /// again, and pass `started` to
     /// [`NodeBuilder::started_after`](crate::NodeBuilder::started_after).
     #[error(
         "an earlier process with this node's name has a later start time, because one of the two \
@@ -374,8 +379,9 @@ pub enum StartError {
     Unspecified(SocketAddr),
 }
 
-/// An error from a change to the catalog of the strict tables, such as creating or dropping one.
-/// The change was not made, except that after `Uncertain` and `Stopped` it may have been.
+/// An error from a change to the *catalog*, the list of strict tables in the Raft log. Creating or
+/// dropping a strict table is such a change. After `Uncertain` and `Stopped`, the change may or may
+/// not have been made. After any other error, it was not made.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "strict"), expect(dead_code))]
 pub(crate) enum CatalogError {

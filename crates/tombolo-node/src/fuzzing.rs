@@ -19,7 +19,9 @@ use tombolo_core::{
 };
 use tombolo_wire::hello::{ConnectionKind, MAGIC, Secret};
 
-/// Reads `bytes` as a snapshot and as a backup, with and without a valid container around them.
+/// Reads `bytes` as a snapshot file and as a backup file. Both formats use a *container*, which
+/// divides the content into blocks with checksums. `bytes` is tried as an entire container, and
+/// also as the content of one block.
 pub fn file(bytes: &[u8]) {
     for content in [ContainerKind::Snapshot, ContainerKind::Backup] {
         let mut reader = ContainerReader::new(content);
@@ -34,7 +36,8 @@ pub fn file(bytes: &[u8]) {
     restore(bytes);
 }
 
-/// Fills a table from the block of a snapshot.
+/// Decodes one block of a snapshot, which contains recorded sync messages, and applies the messages
+/// to an empty table.
 fn replay(mut block: &[u8]) {
     let store = BTreeStore::default();
     let config = TableConfig::last_writer_wins();
@@ -72,8 +75,8 @@ fn restore(block: &[u8]) {
     }
 }
 
-/// Decodes keys of both kinds of tables, and values. A key or value that is accepted must be the
-/// same after it was encoded and decoded again.
+/// Decodes `bytes` as a key of an unsorted table, as a key of a sorted table, and as a value. A key
+/// or value that is accepted must be the same after it was encoded and decoded again.
 pub fn record(bytes: &[u8]) {
     type Record = (String, Option<i64>, Vec<u8>, Result<bool, char>);
     if let Ok(key) = key::decode::<Record>(bytes) {
@@ -93,7 +96,8 @@ pub fn record(bytes: &[u8]) {
     }
 }
 
-/// Looks for fields in JSON and MessagePack.
+/// Treats `value` as JSON and as MessagePack, and looks up a field in it by a path, as a conflict
+/// policy does.
 pub fn field(value: &[u8]) {
     for path in ["/a/0", "msgpack:/a/0"] {
         if let Ok(path) = Path::parse(path) {
@@ -137,8 +141,9 @@ pub fn handshake(input: &[u8]) {
     });
 }
 
-/// Returns both ends of a connection. The far end has already sent messages, with the checksums
-/// that random bytes lack. In `input`, each message begins with its length.
+/// Returns both ends of an in-memory connection, first the attacker's. The attacker's end has
+/// already sent `input` as handshake messages. `input` is divided into messages by 16-bit length
+/// prefixes, and each message gets a valid checksum, which random bytes would lack.
 async fn preloaded_connection(mut input: &[u8]) -> (DuplexStream, DuplexStream) {
     let (mut far, near) = duplex(1 << 20);
     let mut message = MAGIC.to_vec();

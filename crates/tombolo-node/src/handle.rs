@@ -13,24 +13,28 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-/// Keeps an engine running. A task may keep an owning handle only to finish a call of the
-/// application.
+/// A node's reference to its engine. An *owning* handle keeps the engine running until the handle
+/// is dropped. So a background task may keep an owning handle only while it finishes a call that
+/// the application has made.
 pub(crate) struct Handle {
     pub(crate) engine: Arc<Engine>,
     pub(crate) strict: Arc<Strict>,
     pub(crate) abandoned_takes: Arc<AbandonedTakes>,
-    /// Set when the node begins to leave, and cancelled when that is complete.
+    /// Set when the node begins its clean shutdown (`Node::leave`). The token is cancelled when the
+    /// shutdown is complete.
     pub(crate) left: Arc<OnceLock<CancellationToken>>,
-    /// In the handle of a node-down hook: the condition that all writes of the hook must meet.
+    /// Set only in the handle that an `on_node_down` hook gets. The guard keeps the hook from
+    /// changing records that the failed node may have written after coming back.
     pub(crate) guard: Option<Arc<CleanupGuard>>,
-    /// `None` in a [non-owning](Handle::non_owning) handle.
+    /// Stops the engine when this handle is dropped. `None` in a [non-owning](Handle::non_owning)
+    /// handle.
     _owner: Option<Owner>,
 }
 
 /// Stops an engine when it is dropped.
 struct Owner {
     engine: Arc<Engine>,
-    /// Sender that ends the engine's own thread, if it has one.
+    /// If the engine runs on a thread of its own, sending on this channel ends that thread.
     thread: Option<oneshot::Sender<()>>,
 }
 

@@ -19,7 +19,8 @@ pub(crate) struct Lifecycle {
     me: NodeId,
     /// The start of this node, by the monotonic clock.
     started: Millis,
-    /// The earlier incarnation of this node whose snapshots were loaded at the start.
+    /// The earlier incarnation (process) of this node that wrote the snapshots which were loaded at
+    /// the start. `None` if there are no such snapshots.
     predecessor: Option<NodeId>,
     runtime: Runtime,
     /// Cancelled when the node ends.

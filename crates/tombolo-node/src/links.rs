@@ -1,8 +1,8 @@
 //! The engine's interface to the links of a node.
 //!
 //! The [`Mesh`] only moves bytes, and the tables use it directly. [`Links`] adds what the engine
-//! needs on top: it adds and removes links, sends the messages of the node machine, paces
-//! syncs, and passes incoming frames to Pub/Sub and to the strict tables.
+//! needs on top: it adds and removes links, sends the messages of the node machine, limits the rate
+//! at which syncs send, and passes incoming frames to Pub/Sub and to the strict tables.
 //!
 //! One step of the node machine may produce several messages for one peer, for example gossip and
 //! a version vector report. The engine passes each to [`Links::send`], which only queues it and
@@ -50,7 +50,8 @@ pub(crate) struct Links {
     throttle: Option<Throttle>,
     /// The times from the arrival of remote writes until they were applied, for the status.
     applied: Latencies,
-    /// For each linked peer, the names of its tables that this node has refused to create.
+    /// For each linked peer, by name: the tables that the peer has, but that this node could not
+    /// create. The status lists them.
     refused_tables: Mutex<BTreeMap<String, BTreeSet<String>>>,
     strict: OnceLock<Box<dyn StrictEndpoint>>,
 }
@@ -114,13 +115,15 @@ impl Links {
         self.mesh.link(peer).map(|link| link.peer().name.clone()).unwrap_or_default()
     }
 
-    /// Adds a link. The caller must have locked `LinkGate::linking`.
+    /// Adds a link. The caller must have locked `LinkGate::linking`, the mutex that serializes
+    /// adding and removing links.
     pub(crate) fn add(&self, link: &Arc<Link>) {
         assert!(self.mesh.link(link.incarnation()).is_none(), "a process has one link at a time");
         self.mesh.add(Arc::clone(link));
     }
 
-    /// Removes a link, and closes its sockets. The caller must have locked `LinkGate::linking`.
+    /// Removes a link, and closes its sockets. The caller must have locked `LinkGate::linking`, the
+    /// mutex that serializes adding and removing links.
     pub(crate) fn remove(&self, link: &Arc<Link>) {
         assert!(self.mesh.has(link), "a link ends once");
         self.refused_tables.lock().remove(&link.peer().name);
@@ -131,14 +134,17 @@ impl Links {
         link.shut();
     }
 
-    /// Tolerates late messages on `link` for one node timeout, because one of its ends is busy.
+    /// Records that this node or the peer is busy, for example with a large transaction. For the
+    /// next `node_timeout`, late replies on `link` neither close the link nor make a writer time
+    /// out.
     pub(crate) fn extend_grace(&self, link: &Link) {
         self.mesh.extend_grace(link, self.timeouts.node_timeout);
     }
 
     /// Tells Pub/Sub that a peer process has ended. Subscribers that have received its messages are
-    /// disconnected, because they may have missed the last ones. The exception is a process that
-    /// has `left` in an orderly way while it was reachable.
+    /// disconnected, because they may have missed the last ones. They stay connected if the process
+    /// has shut down cleanly (`left`) and was still reachable, because such a process delivers its
+    /// messages before it stops.
     pub(crate) fn note_publisher_ended(
         &self,
         lifecycle: &Lifecycle,
@@ -147,8 +153,8 @@ impl Links {
     ) {
         let may_have_lost = !(left && self.topics.reaches(process.0));
         let topics = Arc::clone(&self.topics);
-        // Use a task, because the caller has locked the node, and waking a subscriber may run code
-        // of the application.
+        // Use a task, because the caller has locked the node machine, and waking a subscriber may
+        // run code of the application.
         lifecycle
             .runtime()
             .spawn(async move { topics.note_publisher_ended(process.0, may_have_lost) });
@@ -163,8 +169,9 @@ impl Links {
         tables.memory().measure(queued as usize + self.topics.waiting());
     }
 
-    /// Records for the status that a peer's table cannot be created here. Returns true if the name
-    /// is new, and was added; the list has at most [`MAX_REFUSED_TABLES`] names for each peer.
+    /// Records for the status that the `table` of `peer` cannot be created on this node. Returns
+    /// true if the name was added. Returns false if it is listed already, or if the list has
+    /// [`MAX_REFUSED_TABLES`] names for this peer.
     pub(crate) fn refuse_table(&self, peer: &str, table: &str) -> bool {
         let mut refused = self.refused_tables.lock();
         let tables = refused.entry(peer.to_owned()).or_default();
@@ -178,8 +185,9 @@ impl Links {
 
     // Sending
 
-    /// Queues a message of the node machine, and notes the necessary flush in `unflushed`.
-    /// The message is dropped if the peer is not linked.
+    /// Queues a message of the node machine for the peer `to`, and notes in `unflushed` which
+    /// connection needs a flush. The caller passes `unflushed` to [`Links::flush`] later. The
+    /// message is dropped if the peer is not linked.
     pub(crate) fn send(
         &self,
         tables: &TableRegistry,
@@ -204,26 +212,31 @@ impl Links {
         if unflushed.control {
             self.mesh.flush_control();
         }
-        // Flush clock messages at once, because a scheduled flush would distort the measurement.
+        // Clock requests and replies measure the difference between the clocks of two nodes. Flush
+        // them at once, because a delay would distort that measurement.
         unflushed.timed.iter().for_each(|link| self.mesh.flush_data(link));
         if unflushed.data {
             self.mesh.schedule_flush();
         }
     }
 
-    /// Returns the flow-control window for the syncs on `link`, or `None` if no piece may be sent
-    /// now. Flushes first if the queue is long.
+    /// Returns the flow-control window of `link`, which limits how many *pieces* (messages with the
+    /// records of a sync response) may be in flight. Returns `None` if no piece may be sent now. If
+    /// the send queue is full, it is flushed first.
     pub(crate) fn sync_window(&self, link: &Link) -> Option<SyncWindow> {
-        // The queue may only be full because no flush has come yet.
+        // The queue may be full only because nothing has flushed it yet, not because the peer is
+        // slow.
         if !link.data().has_capacity() {
             self.mesh.flush_data(link);
         }
         link.piece_window().set_backlogged_syncs(link.data().count_backlogged_syncs());
-        // More pieces would fill the sockets, and delay the ops behind them.
+        // Sync messages beyond this window would fill the socket buffers, and delay the ops that
+        // are sent after them.
         link.piece_window().window()
     }
 
-    /// Queues a piece of a sync, and counts it against the limit on the bandwidth.
+    /// Queues a *piece*, one message of a sync response, and counts its size against the bandwidth
+    /// limit of syncs.
     pub(crate) fn send_piece(&self, link: &Link, piece: &Message) {
         let sent = link.send_piece(piece);
         if let Some(throttle) = &self.throttle {
@@ -231,12 +244,14 @@ impl Links {
         }
     }
 
-    /// Returns the time to wait before the next sync piece, if the bandwidth limit is used up.
+    /// Returns how long syncs must wait before they send their next message, or `None` if their
+    /// bandwidth limit is not used up.
     pub(crate) fn pause_of_syncs(&self) -> Option<Duration> {
         self.throttle.as_ref().and_then(Throttle::wait)
     }
 
-    /// Serves the peer's dump requests. Never returns, so cancel it when the link closes.
+    /// Replies to the peer's *dump requests*, each of which asks for one part of this node's copy
+    /// of a table. Never returns, so cancel the future when the link closes.
     pub(crate) async fn serve_dumps(&self, tables: &TableRegistry, link: &Link) {
         loop {
             link.dumps().request_arrived().await;
@@ -253,7 +268,8 @@ impl Links {
     }
 }
 
-/// The flushes that are due after one step of the node machine.
+/// Says which connections got messages during one step of the node machine, and so must be flushed
+/// at the end of the step.
 #[derive(Default)]
 pub(crate) struct Unflushed {
     data: bool,

@@ -1,10 +1,11 @@
 //! The lock around the node machine, and the signals for the tasks that drive it.
 //!
-//! The *node machine* is the state machine [`tombolo_core::Node`]. All tables share it, and a step
-//! of it may lock any table. Suppose that a large transaction has locked the table `logs` for a
-//! second. A step that waited for `logs` with the node machine locked would stall the requests of
-//! all other tables. So [`NodeMachine::lock`] waits for large transactions first, and
-//! [`NodeMachine::lock_for`] skips that wait for a step that concerns only an unaffected table.
+//! The *node machine* is the state machine [`tombolo_core::Node`]. All tables share it, and a
+//! *step* of it, such as handling one event, may lock any table. Suppose that a large transaction
+//! has locked the table `logs` for a second. A step that waited for `logs` with the node machine
+//! locked would stall the requests of all other tables. So [`NodeMachine::lock`] waits for large
+//! transactions first, and [`NodeMachine::lock_for`] skips that wait for a step that concerns only
+//! an unaffected table.
 //!
 //! Lock order: the node machine first, and then a table.
 
@@ -18,15 +19,18 @@ use tokio::sync::Notify;
 use tombolo_core::{Event, Incarnation, JoinState, Node, NodeId, NodeInfo};
 use tombolo_wire::hello::ConnectionKind;
 
-/// Owns the node machine.
+/// The node machine behind its lock, together with the signals that wake the tasks which drive it.
 pub(crate) struct NodeMachine {
     node: LongHeldMutex<Node<RegistryHost>>,
-    /// The running large transactions, for which a step waits before it locks `node`.
+    /// The large transactions that are running, on any table. A caller that may need their tables
+    /// waits for them before it locks `node`, so that it does not stall other callers by waiting
+    /// with `node` locked.
     long_transactions: LongSteps,
     /// Lets only one request at a time wait for `node`. The others wait here, without blocking a
     /// thread.
     request_queue: tokio::sync::Mutex<()>,
-    /// Wakes the ticker when the node machine has work to do.
+    /// Wakes the task that sends timer ticks to the node machine, when the machine has pending
+    /// work.
     tick_needed: Notify,
     /// Wakes the task that drives syncs, when a sync has work to do.
     sync_needed: Notify,
@@ -56,8 +60,9 @@ impl NodeMachine {
         }
     }
 
-    /// Locks the node machine for a step that uses only `table`, or no table. Waits for large
-    /// transactions only if `table` is affected by one.
+    /// Locks the node machine for a step that uses only `table`, or no table. Usually this does not
+    /// wait for large transactions. But if some thread is holding or awaiting the lock of `table`
+    /// for a long time, this behaves like [`NodeMachine::lock`].
     pub(crate) fn lock_for(&self, table: Option<&RawTable>) -> NodeMachineGuard<'_> {
         let node = self.node.lock();
         if table.is_some_and(|table| table.congestion().is_contended()) {
@@ -67,11 +72,12 @@ impl NodeMachine {
         NodeMachineGuard { node, _exclusion: None }
     }
 
-    /// Waits until the caller may lock the node machine to submit a request to `table`. Keep the
-    /// guard until the request is submitted.
+    /// Waits, without blocking the thread, until it is the caller's turn to lock the node machine
+    /// and submit a request for the leader of `table`. Keep the returned guard until the request is
+    /// submitted.
     pub(crate) async fn request_turn(&self, table: &RawTable) -> tokio::sync::MutexGuard<'_, ()> {
-        // Never wait for the table with the guard: that would stall the requests to all other
-        // tables.
+        // Wait for the table before taking `request_queue`. Waiting while holding `request_queue`
+        // would stall the requests to all other tables.
         loop {
             table.congestion().released().await;
             let turn = self.request_queue.lock().await;
@@ -81,7 +87,8 @@ impl NodeMachine {
         }
     }
 
-    /// Locks the node machine for the step that handles `event`.
+    /// Locks the node machine in order to handle `event`. If the event concerns only one table,
+    /// this does not wait for large transactions on other tables.
     pub(crate) fn lock_to_handle(
         &self,
         tables: &TableRegistry,
@@ -98,8 +105,9 @@ impl NodeMachine {
         }
     }
 
-    /// Wakes the tasks for which a step has left work. Call this after each step, because the node
-    /// machine has no effect that asks for a tick or a sync step.
+    /// Wakes the task that drives syncs and the task that sends ticks, if the node machine has work
+    /// for them. Call this after each step of the node machine, because no `Effect` asks for a tick
+    /// or a sync step.
     pub(crate) fn wake_tasks(&self, node: &Node<RegistryHost>) {
         if node.has_syncs() {
             self.sync_needed.notify_one();
@@ -157,8 +165,8 @@ impl NodeMachine {
     }
 }
 
-/// The locked node machine. If the guard has waited for large transactions, no new one begins
-/// until it is dropped.
+/// The locked node machine. If the caller had to wait for large transactions before it got the
+/// lock, this guard also keeps new large transactions from beginning until it is dropped.
 pub(crate) struct NodeMachineGuard<'a> {
     node: MutexGuard<'a, Node<RegistryHost>>,
     _exclusion: Option<RwLockWriteGuard<'a, ()>>,

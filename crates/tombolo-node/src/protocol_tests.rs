@@ -46,7 +46,7 @@ struct FakePeer {
     connections: Vec<(Connection, AuthenticatedPeer)>,
 }
 
-/// Settings of an insider for its handshakes.
+/// Returns the handshake settings of a fake peer with the identity `id`.
 fn local(id: &NodeId) -> HandshakeConfig {
     HandshakeConfig {
         protocol: std::sync::Arc::new(tombolo_wire::hello::OLDEST_PROTOCOL.into()),
@@ -70,7 +70,8 @@ impl FakePeer {
         FakePeer::link_as(node, id, &[]).await
     }
 
-    /// Links with `node` as the process `id`, and tells it of `nodes`.
+    /// Links a fake peer with `node`. The fake peer claims the identity `id`, and announces `nodes`
+    /// as members of the cluster.
     async fn link_as(
         node: &Node,
         id: NodeId,
@@ -170,7 +171,8 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_does_not_replace_a_link_that_came_up_while_it_dialled() {
     let a = Node::builder().name("a").listen("127.0.0.1:0".parse().unwrap()).start().await.unwrap();
-    // The lower incarnation decides between two links, so the peer is the higher one.
+    // If two nodes dial each other at once, the one with the lower incarnation decides which link
+    // stays. Give the peer the higher incarnation, so that the node under test decides.
     let now = crate::clock::unix_micros();
     let ids = (0..).map(|number| NodeId { name: "peer".to_owned(), started: now - number });
     let id = ids.into_iter().find(|id| id.incarnation() > a.engine().me().incarnation()).unwrap();
@@ -201,7 +203,8 @@ async fn a_malicious_peer_cannot_take_the_names_of_running_nodes() {
     let mut fake = FakePeer::link(&a, "insider").await.unwrap();
     let tomorrow = crate::clock::unix_micros() + 86_400_000_000;
     let rivals = ["a", "b"].map(|name| NodeId { name: name.to_owned(), started: tomorrow });
-    // The insider claims that both it and `b` are linked with the rivals.
+    // The fake peer invents newer processes (`rivals`) with the names `a` and `b`. It claims that
+    // both it and the real `b` are linked with them.
     let peers = [fake.id.clone(), a.engine().mesh().named("b").unwrap().peer().clone()];
     let mut gossip: Vec<NodeInfo> = rivals.iter().cloned().map(node_info).collect();
     gossip.extend(peers.map(|id| NodeInfo {
@@ -297,7 +300,7 @@ async fn a_rumour_of_the_latest_possible_start_bars_no_name() {
     FakePeer::link(&a, "c").await.unwrap();
 }
 
-// The frames of ops that a node sends, as the insider receives them
+// Tests of the frames of ops that a node sends, as a fake peer receives them
 
 type Writer<'w, 'r> = tombolo_data::Writer<'w, 'r, ConcurrentStore>;
 
@@ -317,7 +320,7 @@ struct FrameShape {
     transactions: Vec<usize>,
 }
 
-/// An insider that is attached to a table of a node.
+/// A fake peer that has declared a table to a real node, so that the node sends it the table's ops.
 struct AttachedPeer {
     fake: FakePeer,
     table: RawTable,
@@ -421,8 +424,9 @@ async fn a_writer_that_panics_queues_its_commits_before_it_releases_the_lock() {
     assert_eq!(listener.next_ops().await, FrameShape { ops: 1, transactions: vec![1] });
 }
 
-/// `tombolo-wire` cannot depend on `Subkey`, and so duplicates its layout. This test checks that
-/// the two agree.
+/// `Subkey` is the layout of the stored keys of a collection's records. `tombolo-wire` needs that
+/// layout to group the records of one key into one op, but cannot depend on `Subkey`, and so
+/// duplicates it. This test checks that the two agree.
 #[test]
 fn all_records_of_a_key_share_an_op_whatever_their_role() {
     for key in [vec![], vec![b'k'; 254], vec![b'k'; 255]] {

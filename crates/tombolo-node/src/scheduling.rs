@@ -11,8 +11,9 @@
 //! - [`block_in_place`] moves the other tasks to another thread before a long step.
 //! - [`LongHeldMutex`] does the same when a wait exceeds [`BLOCK_IN_PLACE_THRESHOLD`].
 //! - [`LockContention`] lets further tasks wait asynchronously, so that they need no thread each.
-//! - [`LongSteps`] tracks the long steps of all tables. The holder of the node's lock may need any
-//!   table's lock, so a task waits for those steps *before* it takes the node's lock.
+//! - [`LongSteps`] tracks the long steps, such as large transactions, of all tables. A task that
+//!   has locked the node machine may need any table's lock. So a task waits for the long steps
+//!   *before* it locks the node machine.
 //!
 //! Background tasks that work for long yield between steps, with [`yield_cpu`] or a [`TimeSlice`].
 //!
@@ -69,8 +70,8 @@ pub fn has_stayed_busy() -> bool {
 
 /// Yields to the other tasks of this thread, and also to other threads that wait for this CPU.
 ///
-/// Without the latter, a thread that wakes up during a long scan of a table would wait for the next
-/// tick of the system's scheduler, which may take 10 ms.
+/// Without yielding to other threads, a thread that wakes up during a long scan of a table would
+/// wait for the next tick of the system's scheduler, which may take 10 ms.
 pub(crate) async fn yield_cpu() {
     std::thread::yield_now();
     tokio::task::yield_now().await;
@@ -78,8 +79,10 @@ pub(crate) async fn yield_cpu() {
 
 /// The time for which a task that frees memory may run before it yields.
 ///
-/// Busy clients create garbage, and also keep the collecting task waiting for its thread. So each
-/// slice lasts as long as the task has waited for it, between `min_length` and [`MAX_TIME_SLICE`].
+/// Busy clients create garbage, and their tasks also keep the collecting task waiting for its
+/// thread. With slices of a fixed length, the collection would fall behind. So if the task had to
+/// wait 3 ms after it yielded, its next slice lasts 3 ms. A slice lasts at least `min_length`, and
+/// at most [`MAX_TIME_SLICE`].
 pub(crate) struct TimeSlice {
     min_length: Duration,
     ends: Instant,
@@ -118,8 +121,9 @@ impl<T> LongHeldMutex<T> {
             .unwrap_or_else(|| self.congestion.run_counted(|| self.inner.lock()))
     }
 
-    /// Waits until the current holder has released the mutex, unless a large transaction holds the
-    /// mutex or waits for it. If the mutex is free, this writes to no shared memory.
+    /// Waits until the current holder has released the mutex, but does not keep the mutex. Returns
+    /// at once if a large transaction holds the mutex or waits for it, because that wait could take
+    /// seconds. If the mutex is free, this writes to no shared memory.
     pub(crate) fn wait_for_short_holder(&self) {
         if self.inner.is_locked() && self.congestion.large_steps.load(SeqCst) == 0 {
             drop(self.lock());
@@ -139,7 +143,8 @@ impl<T> LongHeldMutex<T> {
 #[derive(Default)]
 pub(crate) struct LockContention {
     threads: AtomicUsize,
-    /// The part of `threads` that runs a large transaction.
+    /// The number of threads that are running a large transaction on this mutex's table, or waiting
+    /// to run one. They are also counted in `threads`.
     large_steps: AtomicUsize,
     released: Notify,
 }
@@ -150,8 +155,8 @@ impl LockContention {
         self.threads.load(SeqCst) > 0
     }
 
-    /// Waits until one of the counted threads has finished its wait or its step. Returns at once if
-    /// there is no such thread.
+    /// Waits until one of the threads that hold the mutex for long, or wait long for it, has
+    /// finished doing so. Returns at once if there is no such thread.
     pub(crate) async fn released(&self) {
         let released = self.released.notified();
         if self.is_contended() {
@@ -159,7 +164,8 @@ impl LockContention {
         }
     }
 
-    /// Runs `step` in [`block_in_place`], and counts this thread meanwhile.
+    /// Runs `step`, which holds the mutex for long or waits long for it, in [`block_in_place`].
+    /// Meanwhile this thread counts in `threads`, so that other tasks see the mutex as contended.
     #[cold]
     fn run_counted<R>(&self, step: impl FnOnce() -> R) -> R {
         self.threads.fetch_add(1, SeqCst);
@@ -178,7 +184,8 @@ pub(crate) struct LongSteps {
 }
 
 impl LongSteps {
-    /// Runs a long step on the table whose lock has `congestion`. The caller must hold no lock.
+    /// Runs `step`, which will hold a table's lock for a long time, and registers it as running
+    /// meanwhile. `congestion` belongs to that table's lock. The caller must hold no lock.
     pub(crate) fn run<R>(&self, congestion: &LockContention, step: impl FnOnce() -> R) -> R {
         self.steps.fetch_add(1, SeqCst);
         let _counted = CountGuard(&self.steps, None);

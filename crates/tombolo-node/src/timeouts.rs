@@ -14,11 +14,12 @@
 //!   [`HANDSHAKE_TIMEOUT`] for the handshake. B drops a link that still lacks a connection after
 //!   [`LINK_COMPLETION_TIMEOUT`]. [`SLOW_HANDSHAKE_THRESHOLD`] is shorter than the handshake's
 //!   timeout, so that frozen peers delay the dials of other peers only briefly.
-//! - **A name that is taken.** [`NAME_REFUSAL_EXPIRY`] must be longer than the gap between two
-//!   refusals, which is [`NAME_TAKEN_RETRY_DELAY`] plus the time of a dial. Otherwise the node
-//!   would forget a refusal that still applies.
-//! - **Busy nodes.** A node that applies a large transaction extends the timeouts of those who wait
-//!   for it, by at most [`MAX_BUSY_TIME`].
+//! - **A name that is taken.** A peer refuses this node if another process has the node's name.
+//!   This node remembers the refusal for [`NAME_REFUSAL_EXPIRY`], and dials again. That time must
+//!   be longer than the gap between two refusals, which is [`NAME_TAKEN_RETRY_DELAY`] plus the time
+//!   of a dial. Otherwise the node would forget a refusal that still applies.
+//! - **Busy nodes.** A node that applies a large transaction extends the timeouts of the peers and
+//!   writers that wait for it, by at most [`MAX_BUSY_TIME`].
 //! - **Locks.** A wait for a lock blocks a thread of the runtime for at most
 //!   [`BLOCK_IN_PLACE_THRESHOLD`]. The minimum time slices of background tasks are shorter than
 //!   that threshold, so an ordinary step of such a task does not make a waiting writer give up its
@@ -55,8 +56,8 @@ pub(crate) const SLOW_HANDSHAKE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Time that a refused peer gets to read the reason, before its connection is closed.
 pub(crate) const REFUSAL_LINGER: Duration = Duration::from_millis(500);
 
-/// Time after the first connection of an incoming link within which all its connections must
-/// arrive.
+/// A link consists of several TCP connections. Once the first connection of an incoming link has
+/// arrived, the others must arrive within this time.
 pub(crate) const LINK_COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delay between two dials while the peer replies that another process has this node's name.
@@ -66,8 +67,8 @@ pub(crate) const NAME_TAKEN_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The peer that refused the name is presumed gone by then.
 pub(crate) const NAME_REFUSAL_EXPIRY: Duration = Duration::from_secs(6);
 
-/// Time for which a banned peer cannot link. Without a ban, the peer would reconnect at once, and
-/// each attempt would add lines to the log.
+/// Time for which a peer cannot link after it was banned for breaking the protocol. Without a ban,
+/// the peer would reconnect at once, and each attempt would add lines to the log.
 pub(crate) const PEER_BAN_DURATION: Duration = Duration::from_secs(60);
 
 // Discovery and membership
@@ -96,12 +97,14 @@ pub(crate) const DNS_LOOKUP_INTERVALS: (Duration, Duration) =
 /// started or ended is expected to reach every linked node within one interval.
 pub(crate) const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time after which opening a table fails if a peer refuses this node permanently, for example for
-/// a wrong secret. Until then, another address may still admit the node.
+/// If a peer refuses this node for a lasting reason, such as a wrong secret, a call that opens a
+/// table fails after this time. The call does not fail at once, because a node at another address
+/// may still admit this node.
 pub(crate) const JOIN_REFUSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time after which opening a table fails if the node cannot join for any other reason. Applies
-/// only if the node has no `bootstrap_timeout`, which is used otherwise.
+/// Time after which a call that opens a table fails if the node cannot join its cluster, for a
+/// reason that [`JOIN_REFUSAL_TIMEOUT`] does not cover. If the node has a `bootstrap_timeout`, that
+/// setting is used instead.
 pub(crate) const JOIN_FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Interval at which a call that opens a table checks why the node has not joined its cluster.
@@ -113,19 +116,22 @@ pub(crate) const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeouts are extended by at most this time. A node that needs longer is treated as frozen.
 pub(crate) const MAX_BUSY_TIME: Duration = Duration::from_secs(120);
 
-/// Interval at which the heartbeat thread pings the peers after a pause of the process, until they
-/// have replied. The node does not act as leader meanwhile.
+/// Interval at which the heartbeat thread pings the peers after this process was suspended or
+/// stalled, until they have replied. The node does not act as leader meanwhile.
 pub(crate) const STALL_PING_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Interval at which a node that catches up after a pause pings its peers, and checks their
-/// replies.
+/// After its process was suspended, a node may lack writes, and must catch up before it serves
+/// clients. This is the interval at which it pings its peers meanwhile, and checks their replies.
 pub(crate) const CATCH_UP_PING_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Interval at which a table that defers its expiries after a pause checks if it has caught up.
+/// After its process was suspended, a node may lack TTL updates, so its tables *defer expiries*:
+/// they remove no expired record, and tell watchers of no new expiry. This is the interval at which
+/// such a table checks whether it has the missed writes.
 pub(crate) const DEFERRAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Longest time for which a table defers its expiries after a pause. Without a limit, a link that
-/// is too slow for the table's writes would defer them for ever.
+/// Longest time for which a table postpones removing and announcing expired records after the
+/// process was suspended. The table waits for the TTL updates that it may have missed. Without a
+/// limit, it would wait for ever if a link is too slow for the table's writes.
 pub(crate) const MAX_DEFERRAL: Duration = Duration::from_secs(600);
 
 /// Interval of the additional pings on the data connections while the application asks how stale
@@ -137,31 +143,35 @@ pub(crate) const STALENESS_PING_INTERVAL: Duration = Duration::from_millis(200);
 /// Longest delay of a write with `Ack::Local` while the send queues to all peers are congested.
 pub(crate) const MAX_BACKPRESSURE_DELAY: Duration = Duration::from_millis(5);
 
-/// Longest time for which a stream of writes with `Ack::Local` collects in the send queues. Tokio
-/// rounds timers up, so the actual delay can be a millisecond longer.
+/// Longest time for which consecutive writes with `Ack::Local` wait in the send queues, so that
+/// they can be sent together. Tokio rounds timers up, so the actual delay can be a millisecond
+/// longer.
 pub(crate) const LINGER_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Time after which the node's watchdog does the I/O, such as a flush, that it has left to a thread
-/// of the application.
+/// The node leaves some I/O, such as flushing the send queues, to a thread of the application. If
+/// that thread has not done the I/O after this time, a task of the node, the *watchdog*, does it
+/// instead.
 pub(crate) const WATCHDOG_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Interval at which a full send queue is checked while the next part of a sync waits for it.
+/// Interval at which a full send queue is checked while the next part of a table dump, which a peer
+/// has requested, waits for it.
 pub(crate) const SEND_QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A wait for acknowledgements with a shorter timeout sets its timer at once. Longer waits set
-/// theirs only at the node's next tick, which most of them never reach.
+/// A wait for acknowledgements sets its timer at once only if its timeout is below this threshold.
+/// With a longer timeout, the timer is set at the node's next tick. Most waits end before that
+/// tick, and so avoid the cost of a timer.
 pub(crate) const SHORT_ACK_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Longest time for which a transaction is proposed again to the leader, whatever the caller's
-/// timeout.
+/// Longest time for which a node retries a *proposed* transaction, which it runs itself and sends
+/// to the leader for validation. This limit applies even if the caller's timeout is longer.
 pub(crate) const MAX_PROPOSAL_TIME: Duration = Duration::from_secs(300);
 
-/// Delay before a refused transaction is proposed again, so that the conflicting write can reach
-/// this node first.
+/// Delay before a node runs and proposes a transaction again, after the leader has refused it
+/// because of a conflicting write. The delay lets that write reach this node first.
 pub(crate) const PROPOSAL_RETRY_DELAY: Duration = Duration::from_millis(1);
 
-/// Longest time for which the leader delays a batch of requests, so that the callers of the
-/// previous batch can join it.
+/// Longest time for which the leader delays a batch of requests (group commit), so that the callers
+/// of the previous batch can add their next requests to it.
 pub(crate) const GROUP_COMMIT_WINDOW: Duration = Duration::from_millis(1);
 
 /// Interval at which the leader checks that a long request still makes progress.
@@ -173,8 +183,8 @@ pub(crate) const PUT_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between two attempts to put back a value that a cancelled pop has removed.
 pub(crate) const PUT_BACK_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Time for which the stream entries that were delivered to a cancelled call are kept for the next
-/// call of the same consumer.
+/// If a call that reads a Redis stream is cancelled after entries were delivered to its consumer,
+/// the node keeps those entries for this time, so that the consumer's next call gets them.
 pub(crate) const UNCLAIMED_ENTRIES_TTL: Duration = Duration::from_secs(60);
 
 // Locks and time slices
@@ -239,22 +249,26 @@ pub(crate) const CONFLICT_FUNCTION_POLL_INTERVAL: Duration = Duration::from_secs
 /// expiry.
 pub(crate) const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Timeout of the request by which such a check makes the leader of a strict table advance the
-/// table's time.
+/// Keys of a strict table expire by the time in the table's last Raft entry. So when a key is due,
+/// the task that publishes expiries sends the leader an empty request (a barrier), which makes the
+/// leader log the current time. This is the timeout of that request.
 pub(crate) const EXPIRY_BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Longest sleep of a watch that waits for an expiry. Expiries use the table's time, which may jump
-/// during the sleep.
+/// Longest sleep of a watcher that waits for a key to expire. The sleep has a limit because keys
+/// expire by the table's clock, which may jump during the sleep.
 pub(crate) const MAX_EXPIRY_SLEEP: Duration = Duration::from_secs(1);
 
-/// Interval at which a watch with a due expiry checks if the node has caught up after a pause.
+/// After the process was suspended, a watcher reports no expiry until the node has fetched the
+/// writes that it missed, which may extend a TTL. This is the interval at which the watcher checks
+/// for that.
 pub(crate) const EXPIRY_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Time without a change after which a table's change feed is trimmed.
+/// Time without a write after which a table's feed drops the changes that have been delivered to
+/// its watchers.
 pub(crate) const FEED_TRIM_DELAY: Duration = Duration::from_secs(3);
 
-/// First delay before a blocking pop is retried, if it got nothing although this node's copy has an
-/// element. The leader may not have that element yet.
+/// First delay before a blocking pop is retried, when the leader has returned nothing although this
+/// node's replica has an element. The leader may not have received that element yet.
 pub(crate) const MIN_KEY_WATCH_BACKOFF: Duration = Duration::from_millis(5);
 
 /// Upper limit of the delay that starts at [`MIN_KEY_WATCH_BACKOFF`] and doubles with each retry.
@@ -268,8 +282,8 @@ pub(crate) const PUBSUB_TICK: Duration = Duration::from_millis(50);
 /// a pause.
 pub(crate) const SUBSCRIPTION_SYNC_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Longest time for which [`Subscriber::settled`](crate::Subscriber::settled) waits for a peer's
-/// reply.
+/// Longest time for which [`Subscriber::settled`](crate::Subscriber::settled) waits for the peers
+/// to confirm a subscription.
 pub(crate) const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Time after which the subscriptions and undelivered messages of an unreachable peer are
@@ -316,8 +330,8 @@ pub(crate) const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// node has.
 pub(crate) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Timeout of the shorter steps of a shutdown: waiting until *all* peers have this node's writes,
-/// until they have released the node, and until its port is free.
+/// Timeout of each of the shorter waits in a shutdown. The node waits until *all* peers have its
+/// writes, until no peer needs it any longer for a pending request, and until its port is free.
 pub(crate) const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time within which a removed node must have left the cluster, once it is no longer a voter.
@@ -333,7 +347,7 @@ pub(crate) const STRICT_TICK: Duration = Duration::from_millis(250);
 #[cfg(feature = "strict")]
 pub(crate) const STRICT_LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// This node counts as having a Raft leader if it has kept up with one within this time.
+/// This node counts as having a Raft leader if it has followed a leader's log within this time.
 #[cfg(feature = "strict")]
 pub(crate) const STRICT_LEADER_CONTACT_WINDOW: Duration = Duration::from_secs(1);
 
@@ -342,9 +356,10 @@ pub(crate) const STRICT_LEADER_CONTACT_WINDOW: Duration = Duration::from_secs(1)
 #[cfg(feature = "strict")]
 pub(crate) const STRICT_OUTAGE_THRESHOLD: Duration = Duration::from_millis(2_500);
 
-/// Time for which a node serves the strict tables before it announces that to its peers. After an
-/// election, the other nodes have this long to follow the new leader. Otherwise their clients would
-/// be sent to whichever node followed first.
+/// Time for which a node must have been able to serve the strict tables before it announces that to
+/// its peers. A node that cannot serve them leaves its clients to a peer that has announced. The
+/// delay gives all nodes time to follow the new leader after an election. Otherwise all clients
+/// would move to whichever node followed first.
 #[cfg(feature = "strict")]
 pub(crate) const SERVING_ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(1);
 
@@ -352,17 +367,18 @@ pub(crate) const SERVING_ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(1);
 #[cfg(feature = "strict")]
 pub(crate) const STRICT_EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time within which every node must confirm the reservation of a database number.
+/// Before a strict table gets a Redis database number, the number is *reserved*, so that no node
+/// gives it to another table. Every node must confirm the reservation within this time.
 #[cfg(feature = "strict")]
 pub(crate) const RESERVATION_CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time after which the leader releases the reservation of a database number. Its requester is
-/// presumed gone by then.
+/// Time after which the leader cancels the reservation of a Redis database number for a new strict
+/// table. The node that requested the reservation is presumed gone by then.
 #[cfg(feature = "strict")]
 pub(crate) const RESERVATION_TTL: Duration = Duration::from_secs(15);
 
-/// Longest time for which the reply to a change of the catalog waits until the linked nodes have
-/// applied the change.
+/// Longest time for which the reply to a change of the catalog (the list of strict tables) waits
+/// until the linked nodes have applied the change.
 #[cfg(feature = "strict")]
 pub(crate) const CATALOG_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -4,7 +4,8 @@
 //! broadcast channel, and each [`EventStream`] or [`Hook`] reads at its own pace. A listener that
 //! falls too far behind gets [`NodeEvent::Missed`] in place of the oldest events.
 //!
-//! The hooks for nodes that go down have a second channel, which carries a [`CleanupGuard`].
+//! The hooks for nodes that go down have a second channel, which carries a [`CleanupGuard`]. The
+//! guard keeps a hook from deleting what the node writes after it has come back.
 
 use super::functions::CallbackRunner;
 use crate::clock::ClockOffset;
@@ -217,7 +218,8 @@ pub(crate) struct Listener<E> {
     receiver: broadcast::Receiver<E>,
     /// Cancelled when the node ends.
     running: CancellationToken,
-    /// Returns the event that stands for a number of missed ones, if there is one.
+    /// Called with the number of events that this listener has missed by reading too slowly.
+    /// Returns an event to deliver in their place, or `None` to skip them silently.
     on_lag: fn(u64) -> Option<E>,
 }
 
@@ -300,14 +302,17 @@ pub(crate) struct CleanupGuard {
     pub(crate) node: NodeId,
     /// The next process with the same node name, if it was already known.
     pub(crate) successor: Option<NodeId>,
-    /// The processes with other node names. They include this process, unless it is the successor.
+    /// The known processes of all other nodes, whose records need no protection. They include this
+    /// process, unless this process is the `successor`.
     pub(crate) others: BTreeSet<Incarnation>,
-    /// The version vector of each table at that moment.
+    /// The version vector of each table at the moment when the node went down. The writes that it
+    /// covers are old, so the hook may remove them.
     pub(crate) seen: BTreeMap<TableId, VersionVector>,
 }
 
 impl CleanupGuard {
-    /// Returns true if the node may have written `entry` after it went down.
+    /// Returns true if the hook must leave `entry` alone, because the node that went down may have
+    /// written it afterwards.
     pub(crate) fn protects(
         &self,
         table: TableId,
@@ -315,16 +320,18 @@ impl CleanupGuard {
         entry: &EntryRef<'_>,
     ) -> bool {
         let owner = entry.owner();
-        // The owner does not identify the writer of a TTL update, which keeps the owner of its
-        // value, nor that of a record in a strict table, whose owner is the Raft log.
+        // Usually a version's owner is also its writer. There are two exceptions: a TTL update
+        // keeps the owner of the value that it updates, and every record in a strict table is owned
+        // by the Raft log.
         let is_anonymous = entry.meta.original.is_some() || owner == Incarnation::LOG;
         let is_of_successor = self.successor.as_ref().is_some_and(|next| {
             let is_later = offset.to_cluster(entry.timestamp.millis()).0 >= next.started / 1_000;
             owner == next.incarnation() || is_anonymous && is_later && !self.others.contains(&owner)
         });
         let is_old = self.seen.get(&table).is_some_and(|seen| seen.covers(entry.dot));
-        // An incarnation does not reveal its node name, so every unknown process counts as a
-        // successor.
+        // A new write is known to be another node's only if its process is in `others`. An
+        // incarnation does not reveal its node name, so any unknown process may be the failed node
+        // after a restart.
         let is_of_others = self.others.contains(&owner)
             && (!is_anonymous || self.others.contains(&entry.dot.origin));
         // A conflict resolution is owned by the node that resolved the conflict, but may contain a

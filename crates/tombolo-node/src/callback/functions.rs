@@ -27,7 +27,8 @@ const LONG_CALL_MILLIS: u64 = 1_000;
 /// Number of different faults that are kept; newer ones replace the oldest.
 const MAX_FAULTS: usize = 64;
 
-/// Returns the version of a value, or `None` if it has none.
+/// The application's function that extracts a version from a stored value, so that a conflict
+/// policy can compare concurrent values by it. Returns `None` if the value has no version.
 pub(crate) type VersionFunction = Arc<dyn Fn(&[u8]) -> Option<Version> + Send + Sync>;
 
 /// The name of a function, and the table that it is registered for. `None` stands for all tables.

@@ -18,9 +18,11 @@ use events::{CleanupGuard, EventStream, Hook, Listener, NodeEvent, run_hook};
 use functions::{CallbackRunner, Resolver};
 use std::sync::Arc;
 
-/// The name in the status of the calls that tell a resolver when a sync begins and ends.
+/// The name under which the status lists calls of `Resolver::begin` and `Resolver::finish`. They
+/// tell the application's conflict resolver when a sync begins and ends.
 const SYNC_CALLBACK_NAME: &str = "resolver, around a sync";
-/// Maximum number of such calls that may run at once for one table.
+/// Maximum number of calls of `Resolver::begin` and `Resolver::finish` that may run at once for one
+/// table.
 const MAX_SYNC_CALLBACKS: usize = 8;
 
 /// Emits the node's events, and starts calls of the application's hooks. Clones share the state.
@@ -54,8 +56,9 @@ impl Callbacks {
         self.runner.events.listen(lifecycle.running())
     }
 
-    /// Returns a listener that gets a guard for each node that goes down, from now until this node
-    /// stops.
+    /// Returns a listener that gets a [`CleanupGuard`] for each node that goes down, from now until
+    /// this node stops. The guard names the failed process, and protects records that the node
+    /// writes after coming back.
     pub(crate) fn node_downs(&self, lifecycle: &Lifecycle) -> Listener<Arc<CleanupGuard>> {
         self.runner.events.node_downs(lifecycle.running())
     }

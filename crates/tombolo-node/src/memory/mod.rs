@@ -8,7 +8,8 @@
 //!   eviction or the refusal of writes; see [`Memory::pressure`].
 //! - **Accounts** cover what clients make the node use, such as requests and unsent replies. Each
 //!   client has an [`Account`], and all accounts share one budget. When they exceed it, the largest
-//!   are closed, as with `maxmemory-clients` in Redis.
+//!   accounts are *closed*, which makes their clients free the memory, as with `maxmemory-clients`
+//!   in Redis.
 //! - **Loans** cover large removals. Each removed element is a write, so `LTRIM` on a full node
 //!   needs memory before it frees any. A [`Loan`] takes that memory from the gap between the node's
 //!   limit and the system's.
@@ -35,7 +36,9 @@ use tombolo_store::{allocated_elsewhere, allocated_records, unallocated};
 /// Bytes that clients may always use, however low the limit is.
 const MIN_CLIENT_RESERVE: usize = 8 << 20;
 
-/// Bytes that removals may borrow however low the limit is, provided that the system grants them.
+/// Large removals may borrow memory beyond the node's limit, usually up to that limit again. If the
+/// limit is lower than this constant, they may still borrow this many bytes, provided that the
+/// system allows the process that much.
 const MIN_LOAN_LIMIT: usize = 512 << 20;
 
 /// Returns the number of bytes that are allocated for records in this process.
@@ -50,8 +53,9 @@ fn records() -> usize {
 /// because all nodes must have the same data. So the limit must leave some memory free for those
 /// writes.
 ///
-/// Invariant: while no account is being updated, `claimed` is the sum of [`AccountState::size`]
-/// over `accounts`, and `closing` is the number of closed accounts among them.
+/// Invariant: while no client's [`Account`] is being updated, `claimed` is the sum of
+/// [`AccountState::size`] over `accounts`, and `closing` is the number of closed accounts among
+/// them.
 #[derive(Default)]
 pub(crate) struct Memory {
     /// Memory limit in bytes, at which writes that need more memory are refused. `u64::MAX` means
@@ -61,7 +65,8 @@ pub(crate) struct Memory {
     non_record_bytes: AtomicU64,
     /// Estimate of the bytes in the buffers of clients and links, as of the last measurement.
     buffers: AtomicUsize,
-    /// Resident bytes that are not allocated, as of the last measurement.
+    /// Bytes that the process has in RAM but that no allocation uses, such as gaps in the heap, as
+    /// of the last measurement.
     fragmentation: AtomicUsize,
     /// Number of records that were evicted.
     evicted: AtomicU64,
@@ -69,20 +74,24 @@ pub(crate) struct Memory {
     accounts: Mutex<HashMap<u64, Arc<AccountState>>>,
     /// Number of accounts that were ever opened.
     opened: AtomicU64,
-    /// Sum of the bytes of all accounts, the promised ones included.
+    /// Sum of the bytes of all clients' accounts. This includes the bytes in `promised`, which
+    /// clients have announced but not allocated yet.
     claimed: AtomicUsize,
-    /// Held by [`Account::try_set_usage`] between its test of the budget and its claim, so that two
-    /// large claims cannot both pass the test.
+    /// Held by [`Account::try_set_usage`] while it tests the budget and then records the new usage,
+    /// so that two large allocations cannot both pass the test.
     admission_lock: Mutex<()>,
     /// Sum of the bytes that accounts have announced, but not allocated yet.
     promised: AtomicUsize,
-    /// Bytes that the system grants to the process; 0 if that is unknown.
+    /// Bytes that the system allows this process to use; 0 if that is unknown.
     granted: AtomicUsize,
-    /// Bytes that removals have borrowed beyond the limit.
+    /// Bytes that are currently borrowed beyond the memory limit, for example by large removals;
+    /// see [`Loan`].
     lent: AtomicUsize,
-    /// The highest `claimed` or `lent` since the last measurement.
+    /// The highest value that `claimed` (the clients' memory) or `lent` (the borrowed memory) has
+    /// had since the last measurement.
     peak: AtomicUsize,
-    /// Number of accounts that are closed, and not dropped yet.
+    /// Number of accounts that were closed for exceeding the clients' budget, but that their
+    /// clients have not dropped yet.
     closing: AtomicUsize,
     /// Number of accounts that were ever closed.
     closed: AtomicU64,
@@ -102,14 +111,15 @@ impl Memory {
         self.limit.store(limit.unwrap_or(u64::MAX), Relaxed);
     }
 
-    /// Measures the memory outside of records, and closes accounts if the data has left too little
-    /// for them. `queued` is the number of bytes that wait to be sent to peers. The node calls this
-    /// about ten times a second.
+    /// Measures the memory that is not records. Then closes the largest clients' accounts if the
+    /// data has grown so much that the clients exceed their budget. `queued` is the number of bytes
+    /// that wait to be sent to peers. The node calls this about ten times a second.
     pub(crate) fn measure(&self, queued: usize) {
         let claimed = self.claimed.load(Relaxed);
-        // Count each buffer twice, because it is copied on its way, and may briefly outlive its
-        // account. This can underestimate the data, which is the lesser evil: the clients' budget
-        // still limits the total.
+        // The buffers of clients and links are subtracted from the allocated memory, so that they
+        // do not count as data. Count each buffer twice, because it is copied on its way, and may
+        // briefly outlive its account. This can underestimate the data, but that is safer than
+        // evicting keys because of buffers, and the clients' budget still limits the total.
         let buffers =
             self.peak.swap(claimed, Relaxed).max(claimed) + self.lent.load(Relaxed) + queued;
         self.buffers.store(2 * buffers, Relaxed);
@@ -159,8 +169,8 @@ impl Memory {
         usize::try_from(self.limit.load(Relaxed)).unwrap_or(usize::MAX).max(MAX_RECORD)
     }
 
-    /// Returns true if memory is nearly full, which means that eviction by writes is not keeping
-    /// up.
+    /// Returns true if the data is within 1/128 of the memory limit, or above the limit. Writes
+    /// start to evict keys well before that, so their eviction is not keeping up.
     pub(crate) fn is_nearly_full(&self) -> bool {
         let limit = self.limit.load(Relaxed);
         self.used() >= limit - limit / 128
@@ -179,20 +189,22 @@ impl Memory {
     }
 }
 
-/// Loans for transactions that remove data.
+/// Loans: memory beyond the node's limit, which a large removal may use briefly because it needs
+/// memory before it frees any.
 impl Memory {
     pub(crate) fn set_granted(&self, bytes: u64) {
         self.granted.store(usize::try_from(bytes).unwrap_or(usize::MAX), Relaxed);
     }
 
-    /// Returns the maximum size of all loans together, in bytes. This is memory that neither the
-    /// data nor the clients may use.
+    /// Returns how many bytes all [`Loan`]s together may borrow. Loans use the memory that the
+    /// system allows the process beyond the node's limit and the clients' reserve.
     fn lendable(&self) -> usize {
         let limit = self.limit.load(Relaxed).max(self.used()) as usize;
         let usual = limit.saturating_add(self.reserved_for_clients());
         // Leave a sixteenth for the program's code and for fragmentation.
         let available = (self.granted.load(Relaxed) / 16 * 15).saturating_sub(usual);
-        // Other programs may share the machine.
+        // Cap the loans even if the system allows much more, because other programs may share the
+        // machine.
         available.min(limit.max(MIN_LOAN_LIMIT))
     }
 
@@ -202,14 +214,16 @@ impl Memory {
     }
 }
 
-/// The budget of clients.
+/// The memory budget that all clients share. Each client's usage is recorded in an [`Account`].
 impl Memory {
-    /// Returns the bytes that all accounts use, excluding those that are only promised.
+    /// Returns the bytes that all clients' accounts use now, without those that clients have only
+    /// announced, and not allocated yet.
     pub(crate) fn client_bytes(&self) -> usize {
         self.claimed.load(Relaxed).saturating_sub(self.promised.load(Relaxed))
     }
 
-    /// Returns the number of accounts that the budget has closed.
+    /// Returns the number of accounts that were closed because the clients exceeded their memory
+    /// budget.
     pub(crate) fn closed_accounts(&self) -> u64 {
         self.closed.load(Relaxed)
     }
@@ -224,8 +238,9 @@ impl Memory {
     /// of the limit that nothing else uses.
     fn budget(&self) -> usize {
         let reserved = self.reserved_for_clients();
-        // The system's limit also counts fragmentation. Some of that is normal, and the default
-        // memory limit allows for it.
+        // Fragmentation reduces the budget, because the system counts it as used memory. Some
+        // fragmentation is normal, and the default memory limit allows for it, so half the size of
+        // the reserve is ignored.
         let fragmentation = self.fragmentation.load(Relaxed).saturating_sub(reserved / 2);
         let others =
             records() + allocated_elsewhere().saturating_sub(self.client_bytes()) + fragmentation;
@@ -297,8 +312,9 @@ impl Memory {
         let mut claimed: usize = open.iter().map(|(size, _)| size).sum();
         open.retain(|(size, entry)| claimed > budget && *size > 0 && entry.on_close.is_some());
         open.sort_unstable_by_key(|(size, _)| Reverse(*size));
-        // The accounts of peers cannot be closed. Leave the clients half of their reserve anyway,
-        // because otherwise one large packet from a peer would close every client.
+        // Memory that is used on behalf of peers has accounts that cannot be closed. Even if those
+        // accounts exceed the budget, let the local clients keep half of their reserve. Otherwise
+        // one large packet from a peer would close every client.
         let mut closable: usize = open.iter().map(|(size, _)| size).sum();
         open.retain(|(size, entry)| {
             let closes = claimed > budget && closable > self.reserved_for_clients() / 2;
@@ -333,7 +349,8 @@ struct AccountState {
     /// Bytes that the client has announced, but not allocated yet.
     promised: AtomicUsize,
     is_closed: AtomicBool,
-    /// `None` if the account is never closed.
+    /// Called when the account is closed, to make its client free the memory. `None` if the account
+    /// is never closed.
     on_close: Option<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -382,10 +399,10 @@ impl Account {
         )
     }
 
-    /// Like [`Account::set_usage`], for work that cannot be interrupted. If `bytes` is large and
-    /// does not fit into the budget, this returns false and changes nothing. Closing another
-    /// account would not help: that account may belong to such work too, and would not free its
-    /// memory in time.
+    /// Like [`Account::set_usage`], for work that cannot be interrupted once it has begun. If
+    /// `bytes` is large and does not fit into the budget, this returns false and changes nothing.
+    /// It does not close another account to make space, because that account's work may be
+    /// uninterruptible too, and would not free its memory in time.
     pub fn try_set_usage(&self, bytes: usize) -> bool {
         if bytes <= self.memory.reserved_for_clients() / 8 {
             return self.set_usage(bytes).is_ok();
@@ -403,14 +420,18 @@ impl Account {
         if self.is_closed() { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
     }
 
-    /// Treats `bytes` bytes as a loan, which later calls of [`Account::set_usage`] do not charge to
-    /// the account. 0 ends the loan. Use this for memory that can no longer be refused, such as the
-    /// reply to a committed write. Meanwhile, removals can borrow that much less.
+    /// Exempts `bytes` bytes of this client's usage from the clients' budget, so that they do not
+    /// get the account closed. Later calls of [`Account::set_usage`] subtract them, until this
+    /// method is called with 0. Use this for memory that can no longer be refused, such as the
+    /// reply to a committed write.
+    ///
+    /// The bytes count as borrowed beyond the node's memory limit, so large removals can borrow
+    /// that much less meanwhile.
     pub fn set_borrowed(&mut self, bytes: usize) {
         self.loan = (bytes > 0).then(|| Loan::new(&self.memory, bytes));
     }
 
-    /// Returns true if the budget has closed the account.
+    /// Returns true if the account was closed because the clients exceeded their memory budget.
     #[inline]
     pub fn is_closed(&self) -> bool {
         self.entry.is_closed.load(Relaxed)

@@ -50,8 +50,9 @@ impl<'n> Admin<'n> {
     ) -> Result<(), AdminError> {
         loop {
             let table = self.latest(name).await?;
-            // Read the versions before the configuration, so that an alteration between the two
-            // reads makes this attempt fail.
+            // Read the configuration's history before the configuration itself. If another
+            // alteration commits between the two reads, the history is outdated, so the Raft log
+            // refuses this attempt and the loop retries.
             let versions = table.config_history();
             let old = table.config();
             let mut new = change(old.clone());
@@ -87,7 +88,8 @@ impl<'n> Admin<'n> {
         }
     }
 
-    /// Fails if a record of the table belongs to a process that is not up.
+    /// Fails if the owner of any record in the table is a process that is not up. This is checked
+    /// before the table is altered to `owner_down=hide`.
     ///
     /// For example, node A writes `x` to a table with `owner_down=keep`, and restarts. `x` still
     /// belongs to A's earlier process, so an alteration to `owner_down=hide` would delete `x`.
@@ -99,13 +101,15 @@ impl<'n> Admin<'n> {
         }
     }
 
-    /// Returns the name of the resolver or version function that `policy` needs, if neither this
-    /// node nor any node that it has met has registered that function.
+    /// Returns the name of the conflict resolver or version function that `policy` needs, if no
+    /// known node has registered that function. Known nodes are this node and all nodes that it has
+    /// been linked with. Returns `None` if the function exists, or if the policy needs none.
     pub fn missing_function(self, policy: &Policy) -> Option<&str> {
         let engine = self.node.engine();
         let name = registered_name(policy)?;
-        // A function of a `Definition` is registered only when its table opens, after the
-        // handshakes that announce the other functions.
+        // Nodes announce their functions in the handshake. But a function that is part of a typed
+        // table's `Definition` is registered later, when the table opens. So also look for a table
+        // that already uses the function.
         let is_in_use = |table: &RawTable| {
             registered_name(&table.config().policy) == Some(name)
                 && !table.resolution_passes().is_function_missing()
@@ -131,15 +135,17 @@ impl<'n> Admin<'n> {
         }
     }
 
-    /// Returns the name under which the node machine knows a table.
+    /// Returns the name under which the node machine knows the table `name`. The two differ only if
+    /// a strict table has taken the table's name: users then see the table `orders` as
+    /// `orders~shadowed`.
     fn original_name(self, name: &str) -> String {
         let table = self.node.raw_table(name);
         table.as_ref().map_or(name, |table| table.original_name()).to_owned()
     }
 
-    /// Tells the node how many bytes the system allows its process to use. A large transaction that
-    /// removes data may then borrow memory between the node's limit and this one. By default,
-    /// nothing can be borrowed.
+    /// Tells the node how many bytes the system allows its process to use. A large removal needs
+    /// memory before it frees any, so it may then briefly exceed the node's own memory limit, while
+    /// staying below `bytes`. By default, it cannot exceed the node's limit in this way.
     pub fn set_granted_memory(self, bytes: u64) {
         self.node.engine().tables().memory().set_granted(bytes);
     }
@@ -183,13 +189,16 @@ impl<'n> Admin<'n> {
     }
 
     /// Approves a blocked merge of `table`, so that the writes of both sides of a network partition
-    /// are merged. This applies to all connected nodes. One call on either side is enough.
+    /// are merged. A merge is *blocked* if both sides wrote to the table, and its configuration
+    /// says to wait for an operator. The approval applies to all connected nodes, so one call on
+    /// either side is enough.
     pub fn approve(self, table: &str) -> Result<(), AdminError> {
         self.node.engine().command(|node, now| node.approve(now, &self.original_name(table)))
     }
 
-    /// Ends a blocked merge of `table` by keeping the data of this node's side of the network
-    /// partition. **The changes that only the other side made are discarded.**
+    /// Ends a blocked merge of `table`, in which the two sides of a healed network partition keep
+    /// separate data until an operator decides. The data of this node's side is kept. **The changes
+    /// that only the other side made are discarded.**
     pub fn choose_side(self, table: &str) -> Result<(), AdminError> {
         if let Some(raw) = self.node.raw_table(table).filter(|it| it.rules().has_function) {
             let keys = raw.peek_core(|core| core.keys_with_siblings());
@@ -207,7 +216,8 @@ impl<'n> Admin<'n> {
     /// automatically after [`NodeBuilder::forget_after`](crate::NodeBuilder::forget_after).
     pub fn forget(self, name: &str) -> Result<(), AdminError> {
         let forgotten = self.node.engine().command(|node, _| node.forget(name));
-        // A node that was forgotten after `forget_after` may still be a Raft voter.
+        // Even a node that the membership no longer lists, because `forget_after` has passed, may
+        // still be a Raft voter. So take away its vote in that case too.
         let is_absent = matches!(forgotten, Ok(()) | Err(AdminError::UnknownNode { .. }));
         if is_absent && self.node.handle.strict.dismiss(name) { Ok(()) } else { forgotten }
     }

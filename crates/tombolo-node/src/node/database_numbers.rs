@@ -5,8 +5,9 @@
 //! ordinary table `db7` for its own clients.
 //!
 //! The Raft log therefore stores the numbers. Before a number is assigned, [`Admin::reserve`] makes
-//! every node stop creating tables under it. No reservation is needed if all nodes were configured
-//! to keep the number for strict tables ([`Admin::is_promised_strict`]).
+//! every node stop creating tables under it. No reservation is needed if the number is *promised*,
+//! which means that all nodes were configured to keep it for strict tables
+//! ([`Admin::is_promised_strict`]).
 
 use super::admin::Admin;
 use super::{CreateError, check_table};
@@ -42,14 +43,16 @@ impl Admin<'_> {
         !names.iter().any(|name| self.node.engine().membership().lacks_strict_number(name, number))
     }
 
-    /// Reserves a number, so that [`Admin::may_be_strict`] returns a reason on every node until the
-    /// reservation is used or dropped. Afterwards this node knows all tables that the other nodes
-    /// had before the reservation.
+    /// Reserves a database number for a strict table, so that no node gives the number to another
+    /// table. [`Admin::may_be_strict`] returns a reason on every node until the reservation is used
+    /// or dropped. After the call, this node knows all tables that the other nodes had before the
+    /// reservation, so the caller can check that the number is unused.
     ///
     /// # Errors
     ///
-    /// [`CreateError::NoMajority`], also if a single node is unreachable. The exception is a node
-    /// that has shut down cleanly, and will consult the Raft log when it returns.
+    /// [`CreateError::NoMajority`] if there is no majority, and also if just one node is
+    /// unreachable, because every node must confirm the reservation. A node that has shut down
+    /// cleanly need not confirm, because it will consult the Raft log when it returns.
     ///
     /// # Cancel safety
     ///
@@ -59,8 +62,10 @@ impl Admin<'_> {
         Ok(self.node.handle.strict.reserve(number, self.node.ack.1).await?)
     }
 
-    /// Creates a strict table unless it exists, and assigns it a number, in one entry of the Raft
-    /// log. The number needs a reservation, unless it is [promised](Admin::is_promised_strict).
+    /// Creates a strict table unless it exists, and assigns it the Redis database number `number`,
+    /// in one entry of the Raft log. The number must come with a reservation from
+    /// [`Admin::reserve`], unless all nodes have [promised](Admin::is_promised_strict) to keep it
+    /// for a strict table.
     ///
     /// # Errors
     ///
@@ -68,7 +73,8 @@ impl Admin<'_> {
     ///
     /// # Cancel safety
     ///
-    /// A dropped call may have done both, or neither.
+    /// If the future is dropped, either the table exists and has the number, or nothing was
+    /// changed.
     ///
     /// # Panics
     ///
@@ -85,7 +91,8 @@ impl Admin<'_> {
         Ok(self.node.handle.strict.create(name, config, number, self.node.ack.1).await?)
     }
 
-    /// Gives a strict table a number, as [`Admin::create_strict`] does.
+    /// Assigns a Redis database number to an existing strict table. The number needs a reservation,
+    /// as in [`Admin::create_strict`].
     ///
     /// # Errors
     ///
@@ -123,8 +130,9 @@ impl Admin<'_> {
         timeout(self.node.ack.1, self.node.prepare_strict()).await.unwrap_or_else(late)
     }
 
-    /// Waits until the catalog of the strict tables and their numbers has another version than
-    /// `known`, and returns that version. The first version is 0.
+    /// Waits until the list of strict tables and their database numbers has changed. The list has a
+    /// version, which starts at 0. Pass the last version that you have seen as `known`; the call
+    /// returns the new version.
     ///
     /// # Cancel safety
     ///

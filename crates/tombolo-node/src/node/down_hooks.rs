@@ -1,9 +1,10 @@
 //! Calls the application's `on_node_down` hooks.
 //!
 //! A hook cleans up after a node, for example by deleting the sessions of node B. Usually this node
-//! sees B go down, and the engine emits a [`CleanupGuard`] for that moment. But B may also have
-//! gone down before this process started, or before it ever linked with B. [`UnseenDowns`] finds
-//! such processes by polling, so that their data is cleaned up too.
+//! sees B go down, and the engine emits a [`CleanupGuard`], which keeps the hook from deleting what
+//! B writes after it has come back. But B may also have gone down before this process started, or
+//! before it ever linked with B. [`UnseenDowns`] finds such processes by polling, so that their
+//! data is cleaned up too.
 //!
 //! Each hook has a task of its own, and gets one event at a time.
 
@@ -38,16 +39,20 @@ impl NodeDownEvent {
         &self.name
     }
 
-    /// Returns a handle to the local node that makes cleanup safe. Open the tables and databases
-    /// that you want to clean up through this handle.
+    /// Returns a handle to the local node that makes cleanup safe. The node that is down may come
+    /// back while the hook runs, and writes through this handle do not change the records that it
+    /// may have written since. Open the tables and databases that you want to clean up through this
+    /// handle.
     pub fn guarded(&self) -> &Node {
         &self.guarded
     }
 }
 
 impl Node {
-    /// Starts the task that calls `hook`. Call this before the node has any link, so that the nodes
-    /// that were loaded from the snapshots are still all known.
+    /// Starts the task that calls `hook` for each node that goes down. Call this before the node
+    /// has any link. The task starts from the membership that was loaded from the snapshots, and a
+    /// peer's gossip could remove old processes from that list before the hook has been called for
+    /// them.
     pub(crate) fn call_when_down(&self, mut hook: Hook<NodeDownEvent>) {
         let engine = Arc::clone(self.engine());
         let node = Node { handle: self.handle.non_owning(None), ..self.clone() };
@@ -78,7 +83,8 @@ impl Node {
 
 /// Tracks the processes that are down, although this process did not see them go down.
 struct UnseenDowns {
-    /// For each such process, the number of polls that have found it not up.
+    /// For each process that is down and has had no call of the hook yet: the number of polls that
+    /// have found it not up.
     waiting: BTreeMap<NodeId, usize>,
     /// The processes for which the hook was called.
     notified: BTreeSet<NodeId>,
@@ -95,7 +101,9 @@ impl UnseenDowns {
         self.notified.insert(id.clone());
     }
 
-    /// Updates the counts, and returns a guard for each process for which the hook is now due.
+    /// Checks which processes are down, and counts one more poll for each. Returns a
+    /// [`CleanupGuard`] for each process that has been down for enough polls, so that the hook must
+    /// now be called for it.
     fn poll(&mut self, engine: &Engine) -> Vec<Arc<CleanupGuard>> {
         let machine = engine.machine().lock();
         let mut presence = membership::node_states(&machine, engine.me());
@@ -107,8 +115,9 @@ impl UnseenDowns {
         }
         self.waiting.retain(|id, _| !presence.get(id).is_some_and(|state| state.is_up()));
         self.waiting.values_mut().for_each(|polls| *polls += 1);
-        // A guard protects the records that arrive after it was made. If it were made during an
-        // initial sync, the hook could not remove the old records that are still to come.
+        // A `CleanupGuard` keeps the hook from changing records that arrive after the guard was
+        // made. So wait for the initial syncs: otherwise the hook could not remove the old records
+        // that they have yet to bring.
         let is_synced = || engine.tables().all().iter().all(|table| table.is_writable());
         let is_due =
             |polls: usize| polls >= MAX_SYNC_WAIT_POLLS || polls >= GRACE_POLLS && is_synced();

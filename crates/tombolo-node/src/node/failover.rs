@@ -10,13 +10,15 @@
 //! tables chose it, one `TOMBOLO CREATE` would change the failover of all databases, and the side
 //! of a partition that does not know the table would count differently from the other side.
 //!
-//! Invariant: a peer counts only while writers wait for it. Both facts are one state of
-//! [`Liveness`](tombolo_core::Liveness), which is read on every call. So once A has acknowledged a
-//! write without B and C, no later call finds a majority until one of them is back.
+//! Invariant: a peer counts towards the majority only while this node's writes wait for its
+//! acknowledgement. The same state in the failure detector, [`Liveness`](tombolo_core::Liveness),
+//! decides both, and is read on every call. So once A has confirmed a write to a client without
+//! waiting for B and C, A finds no majority until one of them is back.
 //!
-//! Within the majority, a node that cannot serve the strict tables leaves the clients to a peer
-//! that can. That never changes which side has the clients, and never leaves that side without any
-//! node for them. The scope `site` ignores the strict tables, because they depend on other sites.
+//! There is one more condition. If a node on the majority side cannot serve the strict tables, but
+//! a peer can, the node also reports that clients should avoid it. So clients move only within that
+//! side, and the side always keeps a node for them. With the failover scope `site`, this condition
+//! is ignored, because the strict tables depend on other sites.
 
 use super::Node;
 use tombolo_status::FailoverScope;
@@ -62,8 +64,10 @@ impl Node {
         absent.map(|absent| self.explain_minority(&absent, &electorate))
     }
 
-    /// Says why the `absent` nodes of the sorted `electorate` do not count: this node cannot reach
-    /// them, or it reaches enough of them again but has not synced with them yet.
+    /// Returns the message for a node that lacks a majority. `electorate` has the sorted names of
+    /// the nodes among which the majority is counted, and `absent` has those that do not count for
+    /// this node now. The message says either that this node cannot reach them, or that it reaches
+    /// enough of them again but has not synced with them yet.
     fn explain_minority(&self, absent: &[&str], electorate: &[String]) -> String {
         let engine = self.engine();
         let has_stopped = engine.links().mesh().has_ended();
@@ -89,13 +93,14 @@ impl Node {
     }
 
     /// Returns a future that resolves when a peer next becomes unresponsive or loses its link, so
-    /// that this node may have lost its majority. Events count from this call on, not from the
-    /// first poll.
+    /// that this node may have lost its majority. The future also notices a loss between this call
+    /// and its first poll.
     pub fn peer_lost(&self) -> impl Future<Output = ()> + Send {
         self.engine().membership().peer_lost().notified()
     }
 
-    /// Returns the voters of the strict tables, if the settings make them the electorate.
+    /// Returns the names of the Raft voters, if this node's settings say that the majority for
+    /// failover is counted among the voters of the strict tables.
     fn deciding_voters(&self) -> Option<Vec<String>> {
         self.engine().admission().local().profile.fails_over_with_voters().then_some(())?;
         let group = self.handle.strict.status()?;
@@ -103,8 +108,9 @@ impl Node {
         (!voters.is_empty()).then_some(voters)
     }
 
-    /// Returns the reason why this node cannot serve the strict tables, if clients should therefore
-    /// avoid it. They should if the strict tables are `required`, or if a peer can serve them.
+    /// Returns the reason why this node cannot serve the strict tables, but only if clients should
+    /// avoid this node because of that. That is the case if a peer can serve those tables, or if
+    /// `required` is true, which means that failover follows the Raft voters.
     fn strict_obstacle(&self, required: bool) -> Option<String> {
         let strict = &self.handle.strict;
         strict.has_tables().then_some(())?;
@@ -147,7 +153,7 @@ impl Node {
         let near = sites.iter().filter(|(_, site)| *site == own).map(|(name, _)| name.clone());
         let near: Vec<String> = near.collect();
         // A node that joined during a partition does not know the sites of the unreachable nodes.
-        // If it has a site itself, it assumes that they are in another one.
+        // If this node belongs to a site, it assumes that those nodes are in another site.
         let node = engine.machine().lock_for(None);
         let is_remote = |name| sites.get(name).map_or(!own.is_empty(), |site| site != own);
         let has_others = node.nodes().others().any(|known| is_remote(&known.node.id.name));

@@ -45,11 +45,12 @@ pub(crate) async fn run(engine: Arc<Engine>, strict: Arc<Strict>) {
     }
 }
 
-/// Requests the part of a table's garbage collection that only its leader may do.
+/// Asks the table's leader for the part of the garbage collection that a node may not do by itself.
 fn collect_on_leader(engine: &Arc<Engine>, strict: &Arc<Strict>, table: &RawTable) {
     match table.backend() {
         TableBackend::Raft => strict.request_garbage_collection(table),
-        // An `eventual` table has no leader until one is needed, so request one.
+        // An `eventual` table has no leader until one is needed. `collect_leases` starts to gather
+        // the leader leases that a leader needs.
         TableBackend::Merging => {
             let Ok(()) = engine
                 .command(|node, now| Ok::<_, Infallible>(node.collect_leases(now, table.id())));

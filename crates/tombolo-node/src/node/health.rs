@@ -43,8 +43,9 @@ pub struct NotReady {
 }
 
 impl Node {
-    /// Returns upper bounds on how stale this node's data may be. There is one bound for each other
-    /// node, and it is valid for all tables.
+    /// Returns upper bounds on how stale this node's data may be, one for each other node. For
+    /// example, a bound of 2 s for node B means that this node has all writes that B made more than
+    /// 2 s ago, in all tables.
     pub fn freshness(&self) -> Freshness {
         let engine = self.engine();
         engine.membership().watch_freshness(
@@ -135,8 +136,9 @@ impl Node {
                 missing.insert(link.peer().name.clone());
             }
         }
-        // The replies prove that this node has the peers' writes. For the other direction, the
-        // peers must acknowledge this node's writes.
+        // A reply follows the ops that its sender has queued, so the replies prove that this node
+        // has the peers' writes. For the other direction, the peers must acknowledge this node's
+        // writes.
         for (table, seq) in tables.iter().zip(written) {
             let left = timeout.saturating_sub(called.elapsed());
             let receipt = table.receipt(seq);
@@ -174,8 +176,9 @@ impl Node {
     /// Returns a reason if the cluster may have a table that this node does not know yet. With
     /// `only`, the question concerns just the table of that name.
     ///
-    /// Callers use this before they report that a table does not exist. There is a reason until the
-    /// node has joined, and has opened all strict tables that its files and its peers name.
+    /// Callers use this before they report that a table does not exist. A reason is returned until
+    /// the node has joined its cluster, and has opened every strict table that is listed in its own
+    /// files or by a peer.
     pub fn may_lack_table(&self, only: Option<&str>) -> Option<String> {
         if only.is_some_and(|name| self.raw_table(name).is_some()) {
             return None;

@@ -87,8 +87,9 @@ pub enum CreateError {
          and the other kinds as a Table"
     )]
     Kind(String, Kind),
-    /// The definition of a `Database` has a setting that databases do not
-    /// support: a TTL, a conflict policy, sorted keys or hidden records. Nothing was changed.
+    /// The definition of a `Database` has a setting that databases do not support: a TTL, a
+    /// conflict policy, sorted keys, or hiding the records of owners that are down. Nothing was
+    /// changed.
     #[error(
         "the definition of database {0:?} cannot use `.ttl()`, `.policy()`, `.sorted()` or \
          `.owner_down()`; remove that call"
@@ -238,19 +239,19 @@ impl Node {
     }
 
     /// Sets the interpreter that resolves the conflicts of tables with
-    /// [`Policy::Lua`](crate::Policy::Lua). Without an interpreter, the node shows the newest value
-    /// of a conflicting key, and refuses writes that depend on that value.
+    /// [`Policy::Lua`](crate::Policy::Lua). Without an interpreter, readers get the newest value of
+    /// a conflicting key, and the node refuses writes that depend on that value.
     pub fn set_interpreter(&self, interpreter: impl tombolo_data::Interpreter + 'static) {
         self.engine().tables().functions.set_interpreter(Arc::new(interpreter));
     }
 
     /// Opens or creates a table of bytes, and waits until the table accepts writes.
     ///
-    /// Before a new table opens, each linked node that is responsive has 1.5 s to report its own
-    /// configuration of the table. If nodes A and B create the table at the same time with
-    /// different configurations, the same one wins on every node, and the other caller gets
-    /// [`CreateError::Mismatch`]. A strict table is created by an entry in the Raft log, which
-    /// needs a majority of the voters.
+    /// A peer may have the table already. So before a new table opens, this node waits up to 1.5 s
+    /// for each responsive peer to report its configuration of the table. If nodes A and B create
+    /// the table at the same time with different configurations, the same one wins on every node,
+    /// and the other caller gets [`CreateError::Mismatch`]. A strict table is created by an entry
+    /// in the Raft log, which needs a majority of the voters.
     ///
     /// # Errors
     ///
@@ -464,12 +465,13 @@ impl Node {
     // Pauses of the process
 
     /// Waits until the node has caught up after a pause of its process, such as the migration of
-    /// its virtual machine. Writers on other nodes do not wait for a paused node, so its copies may
-    /// lack acknowledged writes. Reads of tables never wait for this by themselves.
+    /// its virtual machine. Writers on other nodes do not wait for a paused node, so its replicas
+    /// may lack acknowledged writes until it has fetched them. A read of a table does not call this
+    /// method, and may return an old value meanwhile.
     ///
-    /// Catching up usually takes one round trip. The node stops waiting for a peer without a link
-    /// after the [`node_timeout`](crate::NodeBuilder::node_timeout), and for a sync after five
-    /// times that timeout.
+    /// Catching up usually takes one round trip. The wait has two limits: a peer whose link is down
+    /// gets one [`node_timeout`](crate::NodeBuilder::node_timeout) to link again, and a sync gets
+    /// five times that timeout to finish.
     ///
     /// # Cancel safety
     ///
@@ -487,9 +489,10 @@ impl Node {
     }
 
     /// Returns true if a client's request, which the server noticed at the time `received`, may
-    /// have waited through a pause of the process. The server should then call
-    /// [`Node::wait_while_behind`], and drop the request if its client has left. `received` and
-    /// `now` are readings of the monotonic clock of `tombolo-io`. Takes no lock.
+    /// have waited while the process was suspended. The node may then lack recent writes, and the
+    /// client may have given up. The server should then call [`Node::wait_while_behind`], and drop
+    /// the request if its client has left. `received` and `now` are readings of the monotonic clock
+    /// of `tombolo-io`. Takes no lock.
     #[inline]
     pub fn may_have_delayed(&self, received: Duration, now: Duration) -> bool {
         self.engine()
@@ -507,9 +510,10 @@ fn check_table(name: &str, config: &TableConfig) -> Result<(), CreateError> {
     config.check().map_err(CreateError::Invalid)
 }
 
-/// Checks the fields that the table's policy names. A field that contains `:` or starts with `/`
-/// must be a valid [`Path`]. Any other text is the name of a registered function. The secondary key
-/// of a bag must always be a path.
+/// Checks the fields of values that the table's conflict policy refers to, such as a version field.
+/// A field that contains `:` or starts with `/` must be a valid [`Path`]. Any other text is the
+/// name of a registered function, and is not checked. In a bag (a table with several values for
+/// each key), the field that serves as secondary key must always be a path.
 fn check_fields(config: &TableConfig) -> Result<(), String> {
     let is_path = |field: &str| field.starts_with('/') || field.contains(':');
     let policy = &config.policy;

@@ -6,9 +6,12 @@
 //! only a node, not one of its processes.
 //!
 //! So a record of B is an orphan only if this node already had it at a time when no process called
-//! B was up. One task for each table polls the table's version vector, and then the states of the
-//! peers. From two consecutive [`Observation`]s, the [`CleanupPlanner`] derives for each absent
-//! name the [`StaleWrites`]. The [`OrphanCleaner`] scans the table for stale records, asks the
+//! B was up. The writes that meet this condition are called *stale*.
+//!
+//! One task for each table polls the table's version vector, and then the states of the peers. The
+//! result of one poll is an [`Observation`]. From two consecutive observations, the
+//! [`CleanupPlanner`] derives the [`StaleWrites`] for each node name whose process is down or was
+//! replaced. The [`OrphanCleaner`] scans the table for records with stale writes, asks the
 //! application's function whether they belong to that name, and deletes those that do.
 //!
 //! Two cases need more care:
@@ -41,20 +44,22 @@ use tombolo_store::OwnedRecord;
 /// Number of records that one step of a search scans.
 const SEARCH_PAGE_SIZE: usize = 1_024;
 
-/// Ratio of the pause after a search to the duration of that search. While only running nodes
-/// write, this limits the searches to about 1 % of a CPU.
+/// After a scan for orphans, the task pauses this many times as long as the scan took, which limits
+/// scans to about 1 % of a CPU. The pause is skipped if the set of failed nodes changes, or if
+/// writes of a failed process arrive.
 const SEARCH_PAUSE_FACTOR: u32 = 100;
 
 /// Number of polls for which a node that regains a majority waits before it removes the records of
-/// an unreachable peer. While a partition heals, a majority is linked before the remaining nodes
-/// are.
+/// an unreachable peer. When a partition heals, the links come back one by one, so the peer may be
+/// running and just not linked yet.
 const HEALING_POLLS: u32 = 10;
 
 /// The application's function. Returns true if a key and its value belong to one of the named
 /// nodes.
 type BelongsToNodes = dyn Fn(&[&str], &[u8], &[u8]) -> bool + Send + Sync;
 
-/// The keys of orphans, each with the dots of the versions that the search found.
+/// The keys of the records to remove because their node is down. Each key comes with the dots of
+/// the versions that the scan found, so that the delete can skip a key that was written again.
 type Orphans = BTreeMap<Box<[u8]>, Vec<Dot>>;
 
 /// Starts a task that removes the records of nodes that are down, until the table is dropped or the
@@ -76,18 +81,19 @@ struct Observation {
     presence: BTreeMap<NodeId, PeerState>,
 }
 
-/// The writes that cannot refer to the running process of one node name, if there is such a
-/// process.
+/// For one node name, such as B: the writes that are too old to refer to a process of B that is
+/// running now. If such a write names B, its record was left behind by a failed process, and may be
+/// removed.
 enum StaleWrites {
-    /// The process is down or has ended. Contains the writes that this node had while it was not
-    /// up.
+    /// The node's process is down or has ended. Contains the table's version vector from a time
+    /// when the process was already not up. The writes that the vector covers are stale.
     Seen(Arc<VersionVector>),
-    /// The process `ended` was replaced by the process `by`. All values of `ended` are stale, and
-    /// so are the writes in `seen`, which this node had before it knew of `by`, except those of
-    /// `by`.
+    /// The node has restarted: its process `ended` was replaced by the process `by`. All values
+    /// that `ended` wrote are stale. `seen` is the table's version vector from before this node
+    /// knew of `by`. The writes that `seen` covers are stale too, unless `by` made them.
     Replaced { seen: Arc<VersionVector>, ended: Incarnation, by: Incarnation },
-    /// The name is this node's own. Contains the table's time at which this process started.
-    /// Earlier writes are stale.
+    /// The name is this node's own. Contains the start time of this process, by the table's clock.
+    /// Earlier writes are stale, because they can only refer to an earlier process of this node.
     Before(Millis),
 }
 
@@ -103,7 +109,8 @@ impl StaleWrites {
                 is_value_of(*ended) || seen.covers(entry.dot) && !is_by(*by)
             }
             StaleWrites::Before(start) => {
-                // The clock may have been set back between the two processes.
+                // Timestamps are not enough, because the clock may have been set back between the
+                // previous process and this one. So the previous process's values are always stale.
                 engine.lifecycle().predecessor().is_some_and(|it| is_value_of(it.incarnation()))
                     || entry.timestamp.millis() < *start && !is_by(engine.me().incarnation())
             }
@@ -111,11 +118,12 @@ impl StaleWrites {
     }
 }
 
-/// The names of the nodes whose orphans are to be removed. For each name, [`StaleWrites`] says
-/// which writes are old enough that their records can be orphans.
+/// Says which records a scan may remove. It maps the name of each node whose process has failed to
+/// the [`StaleWrites`]: the writes that are too old to refer to a running process of that name.
 type CleanupPlan = BTreeMap<String, StaleWrites>;
 
-/// Makes a [`CleanupPlan`] from each two consecutive observations.
+/// Decides whose records are to be removed. It compares each [`Observation`] (one poll of the table
+/// and of the peers' states) with the previous one, and makes a [`CleanupPlan`].
 #[derive(Default)]
 struct CleanupPlanner {
     before: Observation,
@@ -125,9 +133,10 @@ struct CleanupPlanner {
 }
 
 impl CleanupPlanner {
-    /// Returns the plan for the processes that are absent in both this observation and the previous
-    /// one. One observation is not enough: the links of a partition do not all break at the same
-    /// moment, and the writes of a new process may arrive before the news that it has started.
+    /// Returns the plan for the processes that are down in both this observation and the previous
+    /// one, or that a newer process has replaced since. One observation is not enough: the links of
+    /// a partition do not all break at the same moment, and the writes of a new process may arrive
+    /// before the news that it has started.
     fn plan(&mut self, engine: &Engine, observation: Observation) -> CleanupPlan {
         let mut plan = CleanupPlan::new();
         self.majority_countdown
@@ -170,7 +179,8 @@ fn is_majority(engine: &Engine) -> bool {
         && engine.machine().lock().liveness().is_linked_with_majority(&engine.me().name)
 }
 
-/// The task that removes the orphans of one table.
+/// The task that removes the *orphans* of one table: the records that belong to a node whose
+/// process is down or has ended.
 #[derive(Clone)]
 struct OrphanCleaner {
     raw: RawTable,
@@ -189,7 +199,8 @@ impl OrphanCleaner {
             let seen = Arc::clone(&planner.before.seen);
             let mut plan = planner.plan(engine, self.observe());
             let began = Millis(now().0.saturating_sub(engine.lifecycle().age()));
-            // A clock that is set ahead must not make later writes look older than this process.
+            // Keep the earliest estimate of the start time. If the clock jumps ahead, the estimate
+            // moves ahead too, and writes made since the start would look older than this process.
             start = start.min(self.raw.clock_offset().to_table(began));
             plan.insert(engine.me().name.clone(), StaleWrites::Before(start));
             let trigger = Some(self.trigger(&plan, &planner.before, &seen));
@@ -212,8 +223,9 @@ impl OrphanCleaner {
         }
     }
 
-    /// Returns a value whose change triggers a search at once, without the usual pause: the names
-    /// in the plan, and the writes of processes that are not up.
+    /// Returns a summary of what there is to clean up: the node names in the plan, and the part of
+    /// `seen` whose origins are not up. When this summary changes, the table is scanned at once,
+    /// without the usual pause between scans.
     fn trigger(
         &self,
         plan: &CleanupPlan,
@@ -241,7 +253,8 @@ impl OrphanCleaner {
             let Ok((orphans, next)) = search.await else { return work };
             work += begun.elapsed();
             let orphans = Arc::new(orphans);
-            // The table may be paused, or have no leader yet.
+            // Retry until the delete succeeds. It fails while the table is paused, or has no leader
+            // yet.
             while !orphans.is_empty() && self.delete(&orphans).await.is_err() {
                 sleep(MEMBERSHIP_POLL_INTERVAL).await;
             }

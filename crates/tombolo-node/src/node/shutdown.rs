@@ -4,10 +4,12 @@
 //! write with `Ack::Local` and exits before B has received it. And if A was the leader, B's clients
 //! wait until B notices that A is gone. So [`Node::leave`] takes these steps in order:
 //!
-//! 1. Put back the elements that cancelled pops have removed.
+//! 1. Put back the elements that pops have removed from their collections, if the caller cancelled
+//!    the pop and never got them.
 //! 2. Hand over the Raft leadership of the strict tables.
 //! 3. Send the peers this node's writes, and then its published messages.
-//! 4. Say goodbye, and wait until the peers have released this node from its requests.
+//! 4. Tell the peers that this node leaves (the *goodbye*), and wait until none of them has a
+//!    pending request that depends on this node.
 //! 5. Stop the engine, and write the last snapshots.
 //!
 //! Each wait for a peer has a timeout, so that an unreachable peer cannot prevent the shutdown.
@@ -82,8 +84,9 @@ impl Node {
         self.handle.strict.hand_over().await;
         let begun = tokio::time::Instant::now();
         self.hand_over_writes().await;
-        // Published messages were being sent during the handover, so they share its timeout. A
-        // supervisor may kill the process if the last snapshot comes too late.
+        // The published messages were already being sent during `hand_over_writes`, so both steps
+        // share one timeout. A second timeout would delay the last snapshot, and a supervisor may
+        // kill the process before that snapshot is written.
         let left = HANDOVER_TIMEOUT.saturating_sub(begun.elapsed());
         if self.flush_while(left, || engine.links().topics().is_delivering()).await {
             tracing::warn!(
@@ -109,7 +112,8 @@ impl Node {
         }
     }
 
-    /// Keeps leading until each peer has replied to a ping or lost its link, for at most `limit`.
+    /// If this node leads any table, delays the shutdown until each peer has replied to a ping or
+    /// lost its link, for at most `limit`. The node keeps leading meanwhile.
     ///
     /// The next election may need every peer. For example, A leaves while B is suspended. C alone
     /// is no majority without B, so its clients would wait until the link to B has timed out.
@@ -244,9 +248,9 @@ pub(crate) fn check_not_removed(dir: &Path) -> Result<(), StartError> {
     Err(StartError::Unreadable { file, reason: reason.to_owned() })
 }
 
-/// Logs an error if this node has records, and all peers that were `linked` before its goodbye are
-/// leaving too. It is called only for a node without a data directory, whose records may then be
-/// lost.
+/// Logs an error if this node's data is about to be lost: the node has records, and all peers in
+/// `linked` are shutting down too. `linked` has the peers from just before this node announced its
+/// own shutdown. Call this only for a node without a data directory.
 fn warn_if_data_is_lost<'a>(engine: &Engine, mut linked: impl Iterator<Item = &'a NodeId>) {
     let stays = |peer: &NodeId| {
         let node = engine.machine().lock();

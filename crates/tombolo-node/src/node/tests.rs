@@ -39,7 +39,8 @@ async fn a_handle_that_is_made_while_its_table_is_dropped_refuses_writes() {
     }
 }
 
-/// Returns two nodes, and a table that is catching up on the second for ever.
+/// Returns two nodes, and the second node's replica of a table. That replica stays in the state
+/// "catching up" for ever, because it has applied a write whose predecessor never arrives.
 async fn catching_up(dir: &std::path::Path, config: TableConfig) -> (Node, Node, RawTable) {
     let named = |name: &str| Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap());
     let source = named("a").zone("eu").start().await.unwrap();

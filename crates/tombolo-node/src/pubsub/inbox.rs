@@ -40,7 +40,8 @@ pub(super) struct Inbox {
 struct InboxState {
     messages: VecDeque<Published>,
     bytes: usize,
-    /// Sum of the weights of the subscriptions.
+    /// Sum of the weights of this subscriber's subscriptions. A weight is a subscription's cost in
+    /// memory and in pattern matching.
     weight: usize,
     /// The other processes from which this inbox has received a message. If one of them crashes,
     /// its last messages may be lost, so the subscriber is cut off.
@@ -61,7 +62,8 @@ impl Inbox {
         })
     }
 
-    /// Returns the total weight of the subscriptions, or `None` once the subscriber is cut off.
+    /// Returns the total weight (the cost in memory and matching) of this subscriber's
+    /// subscriptions, or `None` once the subscriber has been disconnected.
     pub(super) fn weight(&self) -> Option<usize> {
         let waiting = self.state.lock();
         (!waiting.cut_off).then_some(waiting.weight)
@@ -74,8 +76,9 @@ impl Inbox {
         self.update_account(waiting);
     }
 
-    /// Releases the lock, and reports the inbox's memory to its account. The lock must be released
-    /// first, because the report may cut off any inbox, including this one.
+    /// Releases the inbox's lock, and reports the inbox's memory usage to its account. The lock
+    /// must be released first: if the clients exceed their memory budget, the report disconnects
+    /// the largest of them, which may be this inbox.
     fn update_account(&self, waiting: MutexGuard<'_, InboxState>) {
         let bytes = waiting.bytes + waiting.weight;
         drop(waiting);

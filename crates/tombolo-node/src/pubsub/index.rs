@@ -21,18 +21,19 @@ use tombolo_core::glob;
 /// Longest name of a topic or pattern that can be subscribed to.
 const NAME_LIMIT: usize = 4 * 1024;
 
-/// Upper limit on the total [`weight`] of the subscriptions on one node. It also protects the other
-/// nodes, which store the names too.
+/// Upper limit on the total [`weight`] (the cost in memory and matching) of the subscriptions on
+/// one node. It also protects the other nodes, which store the names too.
 pub(super) const WEIGHT_LIMIT: usize = 64 << 20;
 
-/// The weight of a subscription apart from its name. This is about its memory in bytes.
+/// The fixed part of a subscription's [`weight`], which does not depend on its name. It is roughly
+/// the bytes of bookkeeping for one subscription.
 const OVERHEAD: usize = 256;
 
 /// Length in bytes up to which a topic is always matched against all patterns.
 const ALWAYS_MATCHED_LENGTH: usize = 128;
 
-/// Largest number of byte comparisons for matching one longer topic. They take some tenths of a
-/// second.
+/// Largest number of byte comparisons for matching all patterns against one topic that is longer
+/// than [`ALWAYS_MATCHED_LENGTH`]. This many comparisons take some tenths of a second.
 const MAX_MATCH_WORK: usize = ALWAYS_MATCHED_LENGTH * 2 * WEIGHT_LIMIT / OVERHEAD;
 
 /// Number of byte comparisons above which matching runs in `block_in_place`, so that it does not
@@ -59,8 +60,9 @@ fn steps(pattern: bool, name: &[u8]) -> usize {
 
 /// Returns the cost of a subscription: its memory, and the work of matching its pattern.
 pub(super) fn weight(pattern: bool, name: &[u8]) -> usize {
-    // A part of a plain pattern cannot match beyond the end of the topic. So for a topic of
-    // `ALWAYS_MATCHED_LENGTH` bytes, one attempt compares at most half of them on average.
+    // In a plain pattern (without `[` or a backslash), the text after a `*` cannot be compared
+    // beyond the end of the topic. So for a topic of `ALWAYS_MATCHED_LENGTH` bytes, an attempt at
+    // one position compares at most half of those bytes on average.
     let max_steps = if is_plain(name) { ALWAYS_MATCHED_LENGTH / 2 + 1 } else { usize::MAX };
     2 * name.len() + OVERHEAD * steps(pattern, name).clamp(1, max_steps)
 }
@@ -109,7 +111,8 @@ pub(super) struct SubscriptionIndex<S> {
     patterns: BTreeMap<Arc<[u8]>, S>,
     /// Sum of the weights of the names.
     pub(super) weight: usize,
-    /// Sum of the steps of the patterns.
+    /// Sum of `steps()` over the patterns: the worst-case number of comparisons for each byte of a
+    /// published topic.
     steps: usize,
 }
 
@@ -151,8 +154,8 @@ impl<S> SubscriptionIndex<S> {
     {
         check_name(name)?;
         if !self.all(pattern).contains_key(name) {
-            // Allow twice the limit, because the subscriptions of a subscriber that was cut off
-            // stay in the index until that subscriber is dropped.
+            // Allow twice `WEIGHT_LIMIT`. When a subscriber is disconnected to make space for
+            // another, its subscriptions stay in the index until its `Subscriber` is dropped.
             if self.weight + weight(pattern, name) > 2 * WEIGHT_LIMIT {
                 return Err(SubscribeError::TooMany);
             }
@@ -179,8 +182,9 @@ impl<S> SubscriptionIndex<S> {
         topic.len() <= ALWAYS_MATCHED_LENGTH || self.steps * topic.len() <= MAX_MATCH_WORK
     }
 
-    /// Calls `found` with the value of the topic, and with those of all patterns that match it, if
-    /// they [can be matched](SubscriptionIndex::can_match).
+    /// Calls `found` with the value stored for `topic` itself, and with the value of each pattern
+    /// that matches `topic`. The first argument of `found` is the pattern, if any. The patterns are
+    /// skipped if matching them would [take too long](SubscriptionIndex::can_match).
     pub(super) fn find(&self, topic: &[u8], mut found: impl FnMut(Option<&Arc<[u8]>>, &S)) {
         if let Some(exact) = self.topics.get(topic) {
             found(None, exact);

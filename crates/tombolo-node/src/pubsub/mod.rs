@@ -10,13 +10,14 @@
 //! 3. A puts the message into the inbox, from which the [`Subscriber`] reads it.
 //!
 //! Each process has a reliable, ordered *stream* to every other process (see [`outbox`]). A stream
-//! uses the topics connection of their link, so it never delays replication. If A and B have no
-//! link, other nodes relay the stream.
+//! carries numbered *items*: messages, changes of subscriptions, pings and pongs. It uses a TCP
+//! connection of the link that is reserved for Pub/Sub, so it never delays replication. If A and B
+//! have no link, other nodes relay the stream.
 //!
 //! Invariant: a subscriber never misses a message silently. Every queue is bounded, so a message
 //! may have to be dropped, for example during a partition. B then sends a *gap* for `news` instead,
-//! and A *cuts off* the subscribers of `news`. Their streams end, so they know that they must
-//! subscribe again and reload their data.
+//! a notice that a message was dropped. A *cuts off* the subscribers of `news`: their subscriptions
+//! end, so they know that they must subscribe again and reload their data.
 
 mod inbox;
 mod index;
@@ -55,11 +56,11 @@ use tombolo_wire::{Frame, LENGTH_BYTES, MAX_RECORD, Subscribers};
 /// lower limit.
 const WAITING_LIMIT: usize = 32 << 20;
 
-/// Prefix of the topics that Tombolo's server uses internally. They carry only signals, so a lost
-/// message does not cut off their subscribers.
+/// Prefix of the topics that Tombolo's server uses internally. Their messages are only signals, so
+/// their subscribers are not disconnected when a message is lost.
 const INTERNAL_PREFIX: &[u8] = b"\0tombolo:";
 
-/// Largest number of processes that a node keeps streams for.
+/// Largest number of other processes for which a node keeps Pub/Sub state.
 const MAX_PEERS: usize = 4_096;
 
 /// An error from [`Node::publish`](crate::Node::publish). Nothing was sent.
@@ -87,23 +88,28 @@ pub(crate) struct Topics {
     me: u64,
     mesh: Arc<Mesh>,
     memory: Arc<Memory>,
-    /// Sum of the [weights](weight) of the subscriptions on this node.
+    /// Sum of the [weights](weight) of the subscriptions on this node. A weight is a subscription's
+    /// cost in memory and in pattern matching, and the sum has a limit.
     weight: AtomicUsize,
     /// The subscriptions on this node.
     local: RwLock<SubscriptionIndex<Inboxes>>,
     /// The route to each reachable process, as the failure detector has last reported it.
     routes: Mutex<BTreeMap<u64, PeerRoute>>,
-    /// The stream positions of former peers, in case they return. As in a version vector, each
-    /// process keeps a small entry for ever.
+    /// For each former peer whose Pub/Sub state was freed: the numbers of the next items to send
+    /// and to receive, so that the numbering continues if the peer returns. As in a version vector,
+    /// each process keeps a small entry for ever.
     forgotten: Mutex<BTreeMap<u64, StreamPosition>>,
     peers: RwLock<Vec<Arc<PubsubPeer>>>,
-    /// The [early copies](EarlyCopy) that have arrived, and wait to be applied.
+    /// The [early copies](EarlyCopy) that have arrived, and wait to be applied. An early copy is a
+    /// duplicate of a subscription, ping or pong that a peer has sent ahead of its backlog of
+    /// messages.
     early_copies: EarlyQueue,
     /// Wakes [`Topics::maintain_streams`] when a route changes, or an empty outbox gets an item.
     maintenance_needed: Arc<Notify>,
     /// Time after which a peer that has not replied to a ping counts as unresponsive.
     probe_timeout: Duration,
-    /// Each running call of [`Topics::settled`] owns a clone, so the reference count counts them.
+    /// Counts the running calls of [`Topics::settled`], which wait for peers to confirm
+    /// subscriptions. Each call owns a clone, so the reference count is the counter.
     waiters: Arc<()>,
     /// Notified when [`Topics::settled`] starts to wait for peers.
     wait_began: Notify,
@@ -139,8 +145,9 @@ impl Topics {
         }
     }
 
-    /// Publishes a message on all nodes. Returns the number of subscribers that it is sent to. It
-    /// does not wait for the delivery, and does not count subscribers that get a gap instead.
+    /// Publishes a message on all nodes, without waiting for the delivery. Returns the number of
+    /// subscribers that the message is sent to. If the message must be dropped for a peer, because
+    /// the peer is unreachable or its queue is full, that peer's subscribers are not counted.
     pub(crate) fn publish(&self, topic: &[u8], message: &[u8]) -> Result<usize, PublishError> {
         let size = topic.len() + message.len();
         if size > MAX_RECORD {
@@ -185,7 +192,8 @@ impl Topics {
         });
         let count = receivers.len();
         let mut shared: Option<[Arc<[u8]>; 2]> = None;
-        // Offer after releasing the lock: a waker may run user code, which may subscribe.
+        // Fill the inboxes only after releasing the lock on `local`. Waking a subscriber may run
+        // code of the application, which may subscribe and so need that lock.
         for (pattern, inbox) in receivers {
             let [topic, message] = shared.get_or_insert_with(|| [topic.into(), message.into()]);
             let topic = Arc::clone(topic);
@@ -205,8 +213,9 @@ impl Topics {
         interrupt_all(&inboxes);
     }
 
-    /// Records that no more messages will come from a process. If it `may_have_lost` its last
-    /// messages, the subscribers that have received any message from it are cut off.
+    /// Records that no more messages will come from `process`. If `may_have_lost` is true, its last
+    /// messages may not have arrived, so the subscribers that have ever received a message from it
+    /// are disconnected.
     pub(crate) fn note_publisher_ended(&self, process: u64, may_have_lost: bool) {
         let mut inboxes = self.subscribers.lock().clone();
         inboxes.retain(|_, inbox| inbox.remove_source(process) && may_have_lost);
@@ -223,8 +232,8 @@ impl Topics {
         self.peers.read().iter().filter(|peer| are(peer)).cloned().collect()
     }
 
-    /// Returns the subscribed topics, or else the patterns, of this node and all reachable nodes.
-    /// Each comes with its number of subscribers.
+    /// Returns the subscribed topics of this node and all reachable nodes, each with its number of
+    /// subscribers. If `patterns` is true, returns the subscribed patterns instead.
     pub(crate) fn subscriber_counts(&self, patterns: bool) -> BTreeMap<Arc<[u8]>, usize> {
         self.count(&self.peers_that(PubsubPeer::is_reachable), patterns, b"")
     }
@@ -280,11 +289,13 @@ impl Topics {
         Ok(())
     }
 
-    /// Checks that a new subscription of this `weight` fits into the node's limit.
+    /// Checks that a new subscription fits into the node's limit on the total weight of
+    /// subscriptions. `weight` is the new subscription's cost in memory and in pattern matching,
+    /// and `requester` is the inbox of its subscriber.
     ///
-    /// If it does not fit, the subscriber with the highest total weight is cut off. If no
-    /// subscriber would be heavier than `requester`, the subscription is refused instead. So one
-    /// greedy client cannot keep all others from subscribing.
+    /// If it does not fit, the subscriber with the highest total weight is disconnected to make
+    /// space. If no subscriber would be heavier than `requester`, the subscription is refused
+    /// instead. So one greedy client cannot keep all others from subscribing.
     fn evict_for_subscription(
         &self,
         requester: &Inbox,
@@ -374,8 +385,9 @@ impl Topics {
         });
     }
 
-    /// Stops [`Topics::settled`] from waiting for the `skipped` peers. These are the peers that
-    /// writers do not wait for either.
+    /// Stops [`Topics::settled`], which waits for peers to confirm subscriptions, from waiting for
+    /// the `skipped` peers. These peers are unresponsive or keep losing their links, so writes do
+    /// not wait for them either.
     pub(crate) fn set_skipped(&self, skipped: &BTreeSet<Incarnation>) {
         let peers = self.peers.read().clone();
         peers.iter().for_each(|it| it.set_skipped(skipped.contains(&Incarnation(it.process))));
@@ -402,8 +414,9 @@ impl Topics {
         self.peer(process).is_some_and(|peer| peer.is_reachable())
     }
 
-    /// Creates the streams for a process, unless they exist, and queues all subscriptions for it.
-    /// The caller keeps `local` locked, so that the new peer misses no change of a subscription.
+    /// Creates the Pub/Sub state for another process, unless it exists, and queues all of this
+    /// node's subscriptions for that process. The caller keeps `local` locked, so that the new peer
+    /// misses no change of a subscription.
     fn add_peer(&self, local: &SubscriptionIndex<Inboxes>, process: u64) {
         let mut forgotten = self.forgotten.lock();
         if self.peer(process).is_some() || self.peers.read().len() >= MAX_PEERS {
@@ -423,8 +436,10 @@ impl Topics {
         self.peers.write().push(Arc::new(peer));
     }
 
-    /// Handles an [envelope](EnvelopeHeader) that has arrived on `link`: processes it if this node
-    /// is the receiver, and else relays it. Returns `None` if the frame is not a valid envelope.
+    /// Handles a Pub/Sub frame that has arrived on `link`. Such a frame is an
+    /// [envelope](EnvelopeHeader), which lists the processes on its route. If this node is the last
+    /// of them, it processes the content. Otherwise it relays the envelope to the next process.
+    /// Returns `None` if the frame is not a valid envelope.
     pub(crate) fn on_frame(&self, link: &Link, frame: &Frame<'_>) -> Option<()> {
         let Frame::Published { topic, message } = frame else { return None };
         let header: EnvelopeHeader<'_> =
@@ -454,15 +469,16 @@ impl Topics {
             return Some(());
         }
         let mut taken = Some(());
-        // A step may arrive before the gossip from which this node learns of its sender. It is
-        // dropped then, and the sender retransmits it.
+        // A frame may arrive before the gossip from which this node learns of its sender. The frame
+        // is dropped then, and the sender retransmits it.
         if let Some(peer) = self.peer(from) {
             peer.on_step(step, bytes, |kind| taken = self.on_item(&peer, kind, bytes));
         }
         taken
     }
 
-    /// Handles an item of the stream from `peer`. Returns `None` if the item is malformed.
+    /// Handles one item of the ordered stream from `peer`, such as a published message or a change
+    /// of a subscription. Returns `None` if the item is malformed.
     fn on_item(&self, peer: &PubsubPeer, kind: ItemKind, bytes: &[u8]) -> Option<()> {
         match kind {
             ItemKind::Message | ItemKind::Control => {
@@ -473,7 +489,9 @@ impl Topics {
             ItemKind::Restart => {
                 peer.forget_subscribers();
                 announce_all(&read(&self.local), peer);
-                // The pongs for earlier pings may be among the items that the peer has dropped.
+                // The peer has dropped the items that it had queued for this node, which may
+                // include pongs that a subscriber here waits for. The pong to a new ping answers
+                // all earlier pings too.
                 peer.ping();
                 self.interrupt(b"");
             }
@@ -498,8 +516,8 @@ impl Topics {
     /// [`peer`] explains which peers are not waited for.
     async fn settled(&self, scope: PeerScope) {
         let _waiter = Arc::clone(&self.waiters);
-        // The peers that are not waited for also get the subscriptions at once, ahead of the
-        // caller's next writes.
+        // Some peers are not waited for, such as those in other sites. Still send them the
+        // subscriptions right now, so that the subscriptions leave before the caller's next writes.
         self.peers_that(PubsubPeer::is_reachable)
             .iter()
             .filter(|peer| !peer.is_awaited(scope))
@@ -523,24 +541,28 @@ impl Topics {
     /// Waits until this node knows its peers' subscriptions, for at most
     /// [`SUBSCRIPTION_SYNC_TIMEOUT`].
     ///
-    /// Call this after a start or a pause. The peers did not wait for this node meanwhile, so they
-    /// may have confirmed subscriptions that the next message from this node must reach.
+    /// Call this after the process has started, or was suspended. Meanwhile the peers have
+    /// confirmed subscriptions to their clients without waiting for this node. The next message
+    /// from this node must reach those subscribers too.
     pub(crate) async fn learn_subscriptions(&self) {
         let _ = timer::timeout(SUBSCRIPTION_SYNC_TIMEOUT, self.settled(PeerScope::AllSites)).await;
     }
 
-    /// Returns true while a caller waits for peers. The failure detector must then probe them.
+    /// Returns true while a call of [`Topics::settled`] waits for peers to confirm subscriptions.
+    /// The failure detector must then send extra pings, so that an unresponsive peer is soon
+    /// noticed and skipped.
     pub(crate) fn has_waiters(&self) -> bool {
         Arc::strong_count(&self.waiters) > 1
     }
 
-    /// Resolves when a caller has begun to wait for peers since the previous call.
+    /// Resolves when a call of [`Topics::settled`] begins to wait for peers. Resolves at once if
+    /// that has happened since this method last resolved.
     pub(crate) async fn wait_began(&self) {
         self.wait_began.notified().await;
     }
 
-    /// Returns true while a reachable peer has not acknowledged all messages and gaps from this
-    /// node.
+    /// Returns true while a reachable peer has yet to acknowledge a published message from this
+    /// node, or a notice that a message was dropped (a *gap*).
     pub(crate) fn is_delivering(&self) -> bool {
         self.peers.read().iter().any(|peer| peer.outbox.lock().is_delivering())
     }
@@ -568,7 +590,8 @@ impl Topics {
         }
     }
 
-    /// Regularly forgets lost peers, and requests the missing acknowledgements. Never returns.
+    /// Regularly frees the state of peers that have long been unreachable, and asks the other peers
+    /// to acknowledge the items that were sent to them. Never returns.
     async fn maintain_streams(&self) {
         loop {
             self.forget(Instant::now());
@@ -584,8 +607,9 @@ impl Topics {
         }
     }
 
-    /// Frees the state of the peers that [can be forgotten](PubsubPeer::try_forget), and cuts off
-    /// the subscribers that have received messages from them.
+    /// Frees the state of the peers that have long been unreachable, or have too large a backlog
+    /// (see [`PubsubPeer::try_forget`]). Disconnects the subscribers that have received messages
+    /// from those peers, because they may miss further ones.
     pub(crate) fn forget(&self, now: Instant) {
         let routes = self.routes.lock();
         let mut forgotten = self.forgotten.lock();
@@ -599,7 +623,8 @@ impl Topics {
         drop((forgotten, routes));
         removed.iter().for_each(|process| self.note_publisher_ended(*process, true));
         if !removed.is_empty() {
-            // A forgotten process that is still reachable gets new streams.
+            // A process whose state was freed because of its backlog may still be reachable.
+            // Rerouting creates fresh state for it.
             self.reroute(|_| {});
         }
     }

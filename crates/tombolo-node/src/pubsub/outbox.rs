@@ -1,4 +1,5 @@
-//! The sending end of a Pub/Sub stream, and the stream's wire format.
+//! The sending end of a Pub/Sub stream, and the stream's wire format. A *stream* is the reliable,
+//! ordered channel from one process to another.
 //!
 //! TCP alone does not make delivery reliable. Suppose that node A sends messages to node C through
 //! node B. B may crash, its queue may overflow, or A may get a direct link to C, while messages are
@@ -10,16 +11,21 @@
 //! order. While acknowledgements are missing, A sends probes. If C's reply shows a loss, or if the
 //! route changes, A starts a new *attempt* at the first unacknowledged item.
 //!
+//! Each protocol message of a stream (an item, a probe or an acknowledgement) is a *step*, and
+//! travels in an *envelope* that lists its route. If A must drop a published message, it queues a
+//! *gap* item instead, which makes C disconnect the subscribers of that message.
+//!
 //! # Early copies
 //!
 //! Suppose that node B has published 30 MB for a subscriber on node A, over a link of 20 Mbit/s. A
 //! client subscribes on A, so A sends B the subscription and a ping. B's pong is an item of the
 //! same stream as the 30 MB, and would keep the client waiting for 12 s.
 //!
-//! So a node sends an *early copy* of such *control items* on the control connection, which has no
-//! backlog. The items also stay in the stream, which retransmits what is lost. The receiver applies
-//! whichever copy comes first. Each early copy names the control item before it, and is ignored
-//! unless that item has been applied.
+//! Subscriptions, pings and pongs are called *control items*. To avoid such a wait, a node sends a
+//! duplicate of each, its *early copy*, on the link's control connection, which has no backlog. The
+//! items also stay in the stream, which retransmits what is lost. The receiver applies whichever
+//! copy comes first. Each early copy names the control item before it, and is ignored unless that
+//! item has been applied.
 //!
 //! Invariant: the control items of a stream are applied once and in order, and never after a later
 //! message. So a pong proves that all earlier subscriptions are known.
@@ -36,14 +42,17 @@ use tokio::sync::Notify;
 /// Bytes of items that may be sent but unacknowledged. This also bounds what a relay has to buffer.
 pub(super) const WINDOW: usize = 4 << 20;
 
-/// Bytes of early copies that are queued on a control connection at once. The limit keeps a flood
-/// of subscriptions from delaying the heartbeats.
+/// Maximum bytes of early copies (duplicates of subscriptions, pings and pongs that bypass the
+/// backlog of messages) in the queue of a control connection. The limit keeps a flood of
+/// subscriptions from delaying the heartbeats on that connection.
 const MAX_BURST: usize = 64 << 10;
 
-/// Bytes of early copies that may wait to be applied. Further items arrive only in their stream.
+/// Maximum bytes of received early copies that wait to be applied. Further copies are dropped. That
+/// is harmless, because each is only a faster duplicate of an item in the stream.
 const MAX_QUEUED: usize = 4 << 20;
 
-/// The topic of every envelope starts with this prefix, which the encoded header follows.
+/// Pub/Sub traffic between nodes is wrapped in `Published` frames, called *envelopes*. The topic of
+/// such a frame is this prefix, followed by the encoded [`EnvelopeHeader`].
 pub(super) const ENVELOPE_PREFIX: &[u8] = b"\0tombolo:>";
 
 /// The name of a topic, or of a pattern if the flag is true.
@@ -71,22 +80,29 @@ impl PartialEq for PeerRoute {
     }
 }
 
-/// Which control items were sent as early copies. All fields are item numbers.
+/// Tracks which control items (subscriptions, pings and pongs) have been sent ahead of the backlog,
+/// as early copies. All fields are item numbers.
 #[derive(Default)]
 struct EarlyProgress {
-    /// The control items below this number have been copied in the present attempt.
+    /// The control items below this number have been sent as early copies since the last
+    /// retransmission began.
     next: u64,
-    /// One more than the number of the item that was copied last, or 0. The next copy carries it.
+    /// One more than the number of the last item that was sent as an early copy, or 0 if there is
+    /// none. The next copy carries this number, so that the receiver notices a lost copy.
     after: u64,
-    /// The control items below this number are to be copied now.
+    /// The control items below this number are to be sent as early copies as soon as the control
+    /// connection has space.
     due: u64,
-    /// A caller waits for the control items below this number. They become due at the next probe.
+    /// A caller waits for the delivery of the control items below this number. The next
+    /// [`Outbox::probe`] raises `due` to this number, so that they are sent as early copies if they
+    /// stay unacknowledged.
     ///
     /// Invariant: `due <= awaited <= Outbox::next()`.
     awaited: u64,
 }
 
-/// The items that the receiver has not acknowledged yet.
+/// The sending end of the stream to one process. It keeps the items (published messages,
+/// subscriptions, and so on) that the receiver has not acknowledged yet.
 ///
 /// The methods only queue packets on the route's link. The caller must flush that link.
 #[derive(Default)]
@@ -94,9 +110,11 @@ pub(super) struct Outbox {
     items: VecDeque<(ItemKind, Bytes)>,
     /// Number of the first of `items`.
     first: u64,
-    /// Number of times that sending has restarted at the first unacknowledged item.
+    /// The number of the current *attempt*. It grows whenever sending restarts at the first
+    /// unacknowledged item, after a loss or a change of route.
     attempt: u64,
-    /// How many of `items` were sent in this attempt. `in_flight` is their total size.
+    /// How many of `items` were sent since sending last restarted at the first item. `in_flight` is
+    /// their total size.
     ///
     /// Invariant: `sent <= items.len()`.
     sent: usize,
@@ -104,11 +122,13 @@ pub(super) struct Outbox {
     /// The total size of the messages in `items`. `other_bytes` is that of all other items.
     message_bytes: usize,
     other_bytes: usize,
-    /// The size of the largest item that may still be waiting. It is exempt from the limit, so that
-    /// one huge message does not cause gaps for the messages behind it.
+    /// The size of the largest item that may still be in `items`. `has_capacity` does not count
+    /// this size against its limit, so that one huge message does not cause the messages behind it
+    /// to be dropped.
     largest: usize,
-    /// The subscriptions for which a gap is queued, but not sent yet. That gap covers later losses
-    /// too, so no second gap is queued.
+    /// The subscriptions for which a gap (a notice that a message was dropped) is queued, but not
+    /// sent yet. The gap will disconnect their subscribers, so a further dropped message needs no
+    /// second gap.
     gaps: BTreeSet<Subscription>,
     route: Option<PeerRoute>,
     early: EarlyProgress,
@@ -140,8 +160,8 @@ impl Outbox {
         self.other_bytes
     }
 
-    /// Returns true if the receiver is reachable, and has not acknowledged all items other than
-    /// control items.
+    /// Returns true if the receiver is reachable, and has yet to acknowledge an item such as a
+    /// published message or a gap. Subscriptions, pings and pongs (the control items) do not count.
     pub(super) fn is_delivering(&self) -> bool {
         self.route.is_some() && self.items.iter().any(|(kind, _)| *kind != ItemKind::Control)
     }
@@ -192,7 +212,8 @@ impl Outbox {
         self.send_items();
     }
 
-    /// Lets the queued control items overtake any backlog, as early copies.
+    /// Lets the queued control items (subscriptions, pings and pongs) overtake the backlog of
+    /// messages, by sending duplicates of them, the early copies, on the control connection.
     ///
     /// If no message waits in this stream, the items will probably arrive soon anyway. They are
     /// then copied only if they stay unacknowledged between two calls of [`Outbox::probe`].
@@ -205,10 +226,12 @@ impl Outbox {
         }
     }
 
-    /// Sends the early copies that are due, up to [`MAX_BURST`] bytes.
+    /// Sends early copies of the control items up to `early.due` on the control connection, until
+    /// [`MAX_BURST`] bytes wait there.
     fn send_early_copies(&mut self) {
         let Some(PeerRoute { link, path, .. }) = &self.route else { return };
-        // A restart makes the receiver forget all subscriptions, so nothing may overtake it.
+        // A `Restart` item makes the receiver forget all subscriptions of this node. A subscription
+        // that overtook the `Restart` would be forgotten too, so wait until it is acknowledged.
         if self.items.front().is_some_and(|(kind, _)| *kind == ItemKind::Restart) {
             return;
         }
@@ -247,15 +270,16 @@ impl Outbox {
         }
     }
 
-    /// Sends a step if the receiver is reachable. The step may be lost on the way.
+    /// Sends one protocol message of the stream, if the receiver is reachable. It may be lost on
+    /// the way.
     pub(super) fn send(&self, step: StreamStep, bytes: &[u8]) {
         if let Some(PeerRoute { link, path, .. }) = &self.route {
             link.publish(EnvelopeHeader { path: path[..].into(), step }.packet(bytes));
         }
     }
 
-    /// Requests an acknowledgement, and sends the early copies that are due. Returns false if no
-    /// acknowledgement is missing.
+    /// Asks the receiver to acknowledge the items that were sent, and sends any pending early
+    /// copies (duplicates that bypass the backlog). Returns false if no acknowledgement is missing.
     pub(super) fn probe(&mut self) -> bool {
         self.send_early_copies();
         self.early.due = self.early.awaited;
@@ -268,8 +292,8 @@ impl Outbox {
 
     pub(super) fn on_ack(&mut self, received: u64, failed: Option<u64>) {
         self.release(received);
-        // Several probes of one attempt may report the same loss. Only the first report restarts
-        // the stream, because the restart changes `attempt`.
+        // Several probes may report the same loss. Only the first report causes a retransmission:
+        // `go_back` increments `attempt`, so the later reports no longer match.
         if failed == Some(self.attempt) { self.go_back() } else { self.send_items() }
     }
 
@@ -280,7 +304,8 @@ impl Outbox {
         {
             self.first += 1;
             *self.bytes_of(kind) -= size(&bytes);
-            // The acknowledgement may cover items that only an earlier attempt has sent.
+            // `sent` counts only the items sent since the last `go_back`, but the acknowledgement
+            // may also cover items that were sent before it.
             if self.sent > 0 {
                 self.sent -= 1;
                 self.in_flight -= size(&bytes);
@@ -297,7 +322,8 @@ impl Outbox {
     }
 }
 
-/// The header of an *envelope*, the frame that carries one step of a stream along its route.
+/// The header of an *envelope*, the frame that carries one protocol message of a Pub/Sub stream
+/// from its sender to its receiver, possibly through relaying nodes.
 ///
 /// On the wire, an envelope is a `Published` frame. Its topic is [`ENVELOPE_PREFIX`] plus this
 /// header, and its message is the content of the item, if any.
@@ -305,7 +331,7 @@ impl Outbox {
 pub(super) struct EnvelopeHeader<'a> {
     /// The incarnations of all processes from the sender to the receiver.
     pub(super) path: Cow<'a, [u64]>,
-    /// A step of the stream between the first and the last process of `path`.
+    /// The protocol message that the first process of `path` sends to the last.
     pub(super) step: StreamStep,
 }
 
@@ -314,14 +340,16 @@ pub(super) struct EnvelopeHeader<'a> {
 pub(super) enum StreamStep {
     /// An item. Its content is the message of the envelope.
     Item { number: u64, kind: ItemKind },
-    /// Requests an acknowledgement. The probe follows the items below `sent` on the same route, so
-    /// any of them that the receiver lacks was lost.
+    /// Requests an acknowledgement. The items with numbers below `sent` were sent before this probe
+    /// on the same route. So if the receiver lacks any of them, they were lost.
     Probe { sent: u64, attempt: u64 },
-    /// The items below `received` have arrived. If `failed` is set, the next item was lost in that
-    /// attempt.
+    /// The items with numbers below `received` have arrived. If `failed` is set, the item
+    /// `received` was lost, and the sender must retransmit from there. `failed` then repeats the
+    /// `attempt` of the probe that revealed the loss.
     Ack { received: u64, failed: Option<u64> },
-    /// An [early copy](crate::pubsub::outbox) of a control item. It may be applied only after the
-    /// control items below `after`.
+    /// An [early copy](crate::pubsub::outbox): a duplicate of the control item `number`, which
+    /// bypasses the backlog of messages. The receiver may apply it only if it has applied all
+    /// control items with numbers below `after`.
     Early { number: u64, after: u64 },
 }
 
@@ -332,10 +360,12 @@ pub(super) enum ItemKind {
     Message,
     /// A frame with a subscriber count, a ping or a pong.
     Control,
-    /// The name of a topic or pattern whose subscribers miss a message.
+    /// A notice that the sender had to drop a message. The bytes are the name of the topic or
+    /// pattern whose subscribers miss that message, and must be disconnected.
     Gap { pattern: bool },
-    /// No content. The sender had forgotten the receiver, and has dropped all earlier items and the
-    /// receiver's subscriptions. The receiver must send its subscriptions again.
+    /// Says that the stream starts afresh, and has no bytes. The sender had freed its state for the
+    /// receiver, for example after a long partition. So it has dropped all earlier items, and its
+    /// copy of the receiver's subscriptions. The receiver must send its subscriptions again.
     Restart,
 }
 
@@ -356,7 +386,8 @@ impl EnvelopeHeader<'_> {
     }
 }
 
-/// Returns the bytes of early copies that `link` can take now.
+/// Returns how many more bytes of early copies may be queued on the control connection of `link`,
+/// within [`MAX_BURST`].
 pub(super) fn free_bytes(link: &Link) -> usize {
     MAX_BURST.saturating_sub(link.control().waiting() as usize)
 }
@@ -366,8 +397,8 @@ pub(super) fn send_early_copy(link: &Link, header: &EnvelopeHeader<'_>, bytes: &
     link.control().push_message(|out| header.encode(out, bytes));
 }
 
-/// Makes the receiver apply each control item once and in order, although an item may arrive both
-/// in the stream and as an early copy.
+/// Makes the receiver apply each control item (a subscription, ping or pong) once and in order. An
+/// item may arrive twice: in the stream, and as an early copy on the control connection.
 pub(super) struct ControlOrder {
     /// All control items below this number have been applied. Locked while an item is applied.
     applied: Mutex<u64>,
@@ -389,7 +420,8 @@ impl ControlOrder {
     }
 }
 
-/// An early copy that has arrived from the process `from`.
+/// A duplicate of the control item `number` (a subscription, ping or pong), which the process
+/// `from` has sent ahead of its backlog of messages. See [`StreamStep::Early`].
 pub(super) struct EarlyCopy {
     pub(super) from: u64,
     pub(super) after: u64,
@@ -403,8 +435,9 @@ impl EarlyCopy {
     }
 }
 
-/// The early copies that wait to be applied. The reader of a control connection does not apply them
-/// itself, because a subscription may have to wait for a publisher that matches costly patterns.
+/// The received [`EarlyCopy`]s that wait to be applied. The reader of a control connection does not
+/// apply them itself, because a subscription may have to wait for a publisher that matches costly
+/// patterns.
 #[derive(Default)]
 pub(super) struct EarlyQueue {
     /// The copies, and the sum of their sizes.

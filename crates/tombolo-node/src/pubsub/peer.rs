@@ -8,11 +8,12 @@
 //! to the client when B's pong arrives.
 //!
 //! If A waited for every peer, one suspended machine or one distant site would delay all
-//! subscriptions. A therefore waits only as a writer does:
+//! subscriptions. A therefore leaves out some peers, as a write does when it waits for
+//! acknowledgements:
 //!
 //! - A does not wait for a peer in another site.
-//! - A does not wait for a peer that the [failure detector](tombolo_core::Liveness) tells writers
-//!   to skip.
+//! - A does not wait for a *skipped* peer: one that the [failure detector](tombolo_core::Liveness)
+//!   finds unresponsive, or whose link keeps breaking.
 //! - The failure detector cannot probe a peer that A reaches only through other nodes. A stops
 //!   waiting for such a peer once a pong is later than the probe timeout, and waits again after the
 //!   next pong.
@@ -44,7 +45,8 @@ pub(super) fn frame(encode: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     bytes.into_boxed_slice().into()
 }
 
-/// The numbers of the next items in both directions. This is all that is kept of a forgotten peer.
+/// The numbers of the next item to send to a peer, and of the next item to receive from it. When a
+/// peer's state is freed, only this is kept, so that the numbering continues if the peer returns.
 #[derive(Clone, Copy, Default)]
 pub(super) struct StreamPosition {
     sent: u64,
@@ -58,11 +60,13 @@ struct IncomingStream {
     unacknowledged: usize,
 }
 
-/// Another process that is reachable, or was reachable within [`PUBSUB_PEER_EXPIRY`].
+/// The Pub/Sub state for one other process: its subscriptions, and the streams to and from it. The
+/// process is reachable, or was reachable within [`PUBSUB_PEER_EXPIRY`].
 pub(super) struct PubsubPeer {
     pub(super) process: u64,
-    /// Stays locked while an item is delivered, because after a change of route two links may bring
-    /// items at once. `None` once the peer is forgotten.
+    /// The receiving end of the stream from the peer, or `None` once the peer's state has been
+    /// given up. It stays locked while an item is delivered, because after a change of route two
+    /// links may bring items at once.
     incoming: Mutex<Option<IncomingStream>>,
     pub(super) control_order: ControlOrder,
     /// Number of the peer's subscribers for each topic and pattern.
@@ -130,26 +134,30 @@ impl PubsubPeer {
         self.outbox.lock().set_route(route);
     }
 
-    /// Records whether writers skip the peer.
+    /// Records whether the peer is *skipped*: writes and subscriptions do not wait for a peer that
+    /// is unresponsive, or whose link keeps breaking.
     pub(super) fn set_skipped(&self, is_skipped: bool) {
         let has_changed = self
             .contact
             .send_if_modified(|it| std::mem::replace(&mut it.is_skipped, is_skipped) != is_skipped);
-        // When the link to a suspended peer times out, the peer seems to be reachable through other
-        // nodes for a moment. This ping is overdue by then, so subscriptions do not wait for the
-        // peer a second time.
+        // Ping the peer, so that a pong is outstanding. Suppose that the peer is suspended, and its
+        // link later times out. For a moment the peer then seems reachable through other nodes, and
+        // subscriptions would wait for it again. But this ping is overdue by then, which ends their
+        // wait at once.
         if has_changed && is_skipped {
             self.ping();
         }
     }
 
-    /// Returns true if a wait for the peers in `scope` includes this peer.
+    /// Returns true if a subscription that waits for the peers in `scope` must wait for this peer's
+    /// confirmation.
     pub(super) fn is_awaited(&self, scope: PeerScope) -> bool {
         self.contact.borrow().is_awaited(scope)
     }
 
-    /// Ends the streams and returns their positions, if the peer has been unreachable for
-    /// [`PUBSUB_PEER_EXPIRY`], or if too many changes of subscriptions wait for it.
+    /// Gives up on the peer if it has been unreachable for [`PUBSUB_PEER_EXPIRY`], or if too many
+    /// changes of subscriptions wait for it. Then ends the streams in both directions, and returns
+    /// their next item numbers. Returns `None` if the peer is kept.
     pub(super) fn try_forget(&self, now: Instant) -> Option<StreamPosition> {
         let is_gone = self.contact.borrow().lost.is_some_and(|at| at + PUBSUB_PEER_EXPIRY <= now);
         if !is_gone && self.outbox.lock().other_bytes() <= WEIGHT_LIMIT {
@@ -178,8 +186,10 @@ impl PubsubPeer {
     /// Sends a message to the peer's subscribers of `topic`, and returns their number. `frame`
     /// encodes the message, and is called only if there are subscribers.
     ///
-    /// If the peer is unreachable, or `limit` bytes already wait for it, this queues a gap instead
-    /// and returns 0. The message is also dropped if a queued gap will cut off all its subscribers.
+    /// If the peer is unreachable, or `limit` bytes already wait for it, the message is dropped and
+    /// this returns 0. A *gap* is queued instead, which makes the peer disconnect the message's
+    /// subscribers. The message is also dropped if gaps are already queued for all those
+    /// subscribers.
     pub(super) fn publish(
         &self,
         topic: &[u8],
@@ -210,8 +220,9 @@ impl PubsubPeer {
         0
     }
 
-    /// Handles a step from the peer, and acknowledges items when that is due. Calls `deliver` if
-    /// the step is the next item. An item out of order is dropped, and the sender retransmits it.
+    /// Handles one protocol message of the peer: an item, a probe or an acknowledgement. Calls
+    /// `deliver` if it is the next item in order. An item out of order is dropped, and the sender
+    /// retransmits it. Sends an acknowledgement after a probe, and after enough bytes of items.
     pub(super) fn on_step(&self, step: StreamStep, bytes: &[u8], deliver: impl FnOnce(ItemKind)) {
         let Some(incoming) = &mut *self.incoming.lock() else { return };
         let failed = match step {
@@ -324,7 +335,9 @@ impl PubsubPeer {
         self.contact.send_modify(|contact| contact.on_pong(number));
     }
 
-    /// Waits until the peer has answered the ping with this number, or is no longer awaited.
+    /// Waits until the peer has answered the ping with this number. Also returns when the peer no
+    /// longer has to be waited for: it is unreachable or unresponsive, or it is reached only
+    /// through other nodes and its pong is more than `probe_timeout` late.
     pub(super) async fn wait_for_pong(
         &self,
         number: u64,
@@ -370,7 +383,8 @@ struct PeerContact {
     is_remote: bool,
     /// True if the route to the peer leads through other nodes.
     is_indirect: bool,
-    /// True if writers skip the peer.
+    /// True if writes do not wait for the peer, because it is unresponsive or its link keeps
+    /// breaking. Subscriptions then do not wait for it either.
     is_skipped: bool,
     /// Number of the latest ping that was sent.
     pinged: u64,
@@ -412,14 +426,16 @@ impl PeerContact {
         self.ponged >= number
     }
 
-    /// Returns true if a wait for the peers in `scope` includes this peer.
+    /// Returns true if a subscription must wait for this peer's confirmation: the peer is in
+    /// `scope`, is reachable, and is not skipped by writes.
     fn is_awaited(&self, scope: PeerScope) -> bool {
         let is_in_scope = scope == PeerScope::AllSites || !self.is_remote;
         is_in_scope && self.lost.is_none() && !self.is_skipped
     }
 
-    /// Returns the time at which the wait for an indirect peer ends. Returns `None` for a directly
-    /// linked peer, because the failure detector decides when that peer is skipped.
+    /// Returns the time at which a subscription stops waiting for the pong of a peer that is
+    /// reached only through other nodes. Returns `None` for a directly linked peer, because the
+    /// failure detector decides when to stop waiting for that peer.
     fn deadline(&self, probe_timeout: Duration) -> Option<Instant> {
         self.waiting_since.filter(|_| self.is_indirect).map(|since| since + probe_timeout)
     }

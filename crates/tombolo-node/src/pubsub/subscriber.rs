@@ -206,8 +206,9 @@ pub struct LocalTopics(Arc<Topics>);
 debug_as!(LocalTopics, it, subscribers: it.0.subscribers.lock().len());
 
 impl LocalTopics {
-    /// Creates topics that share the memory limit of `cluster`. They have no routes, so no peer
-    /// ever learns of them.
+    /// Creates a separate namespace of topics, which shares the memory limit of `cluster`, the
+    /// node's cluster-wide topics. The new namespace has no routes to peers, so no peer ever learns
+    /// of it.
     pub(crate) fn beside(cluster: &Topics) -> LocalTopics {
         let topics = Topics::new(cluster.me, &cluster.mesh, &cluster.memory, cluster.probe_timeout);
         LocalTopics(Arc::new(topics))
