@@ -625,8 +625,8 @@ impl NodeBuilder {
         };
         let host = RegistryHost {
             me: id.incarnation(),
-            // `scan_seed` seeds the hash that orders the keys in a scan. It derives from the
-            // cluster secret, so that outsiders cannot craft keys whose hashes collide.
+            // `scan_seed` seeds the order in which tables are scanned. It derives from the cluster
+            // secret, so that outsiders cannot craft keys whose hashes collide.
             scan_seed: secrets.first().map_or(0, |secret| secret.derive("tombolo scan order 1")),
             limits,
             index: Arc::clone(&registry),

@@ -26,13 +26,13 @@ use std::time::Duration;
 use tombolo_core::{Incarnation, LivenessTimeouts, Message, SyncWindow};
 use tombolo_status::Latencies;
 
-/// Maximum number of refused tables that the status lists for each peer.
+/// Maximum number of table names in `Links::refused_tables` for each peer.
 const MAX_REFUSED_TABLES: usize = 32;
 
 /// The receiver of the messages about strict tables. It is a trait, so that this module does not
 /// depend on the module `strict`.
 pub(crate) trait StrictEndpoint: Send + Sync {
-    /// Queues the first messages of a new link.
+    /// Queues the messages about strict tables that a peer must get when its link has just come up.
     fn greet(&self, link: &Link);
 
     /// Handles a message from the peer. Returns false if the message is malformed.
@@ -250,8 +250,8 @@ impl Links {
         self.throttle.as_ref().and_then(Throttle::wait)
     }
 
-    /// Replies to the peer's *dump requests*, each of which asks for one part of this node's copy
-    /// of a table. Never returns, so cancel the future when the link closes.
+    /// Serves the peer's *dump requests*, with which the peer reads this node's replica of a table
+    /// page by page. Never returns, so cancel the future when the link closes.
     pub(crate) async fn serve_dumps(&self, tables: &TableRegistry, link: &Link) {
         loop {
             link.dumps().request_arrived().await;

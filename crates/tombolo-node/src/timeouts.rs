@@ -153,8 +153,8 @@ pub(crate) const LINGER_INTERVAL: Duration = Duration::from_millis(1);
 /// instead.
 pub(crate) const WATCHDOG_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Interval at which a full send queue is checked while the next part of a table dump, which a peer
-/// has requested, waits for it.
+/// Interval at which a full send queue is checked while a peer waits for the next page of this
+/// node's replica, which it reads with `RawTable::remote_dump`.
 pub(crate) const SEND_QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A wait for acknowledgements sets its timer at once only if its timeout is below this threshold.

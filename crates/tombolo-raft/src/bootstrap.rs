@@ -6,14 +6,14 @@
 //!
 //! 1. n2 sets `wants_group` in the [`NodeState`] that it sends to its peers.
 //! 2. Each node names a [`bootstrapper`]: the first node by name that can vote, here n1.
-//! 3. Once a majority [backs](is_backed) n1, it creates a [`ClusterId`] with the
+//! 3. Once a majority [has named](is_backed) n1, n1 creates a [`ClusterId`] with the
 //!    [`initial_voters`], and *binds* itself to that id by saving it to disk.
 //! 4. n2 and n3 see n1's cluster id, [adopt](cluster_to_adopt) it, and bind themselves too.
 //! 5. Once a majority [is bound](is_agreed), an initial voter writes the first entry of the log.
 //!
-//! Invariant: a node is bound to one cluster id at a time, and a node that has log entries leaves
-//! its cluster id only for a recovery of the same group. So two groups cannot both get a majority
-//! of the same nodes.
+//! Invariant: a node is bound to one cluster id at a time. A node that has log entries changes its
+//! cluster id only when its own group is *recovered*, that is, restarted from one node after the
+//! loss of a majority. So two groups cannot both get a majority of the same nodes.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,8 @@ pub(crate) struct ClusterId {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct NodeState {
     pub(crate) member_id: MemberId,
-    /// The group that the node is bound to, if any.
+    /// The group that the node is *bound* to, if any. A node binds itself to a group before it
+    /// takes part in it, and belongs to only one.
     pub(crate) cluster_id: Option<ClusterId>,
     /// True if the node has a working data directory.
     pub(crate) can_vote: bool,
@@ -47,7 +48,7 @@ pub(crate) struct NodeState {
     /// without knowing which.
     pub(crate) has_fault: bool,
     /// True if the node has log entries of its group. Entries prove that the group has started,
-    /// because the first entry is written only once a majority is bound to the group.
+    /// because the first entry is written only once a majority of the nodes has joined the group.
     pub(crate) has_entries: bool,
     /// True while a request on the node is waiting for a group to be bootstrapped.
     pub(crate) wants_group: bool,
@@ -56,7 +57,7 @@ pub(crate) struct NodeState {
     pub(crate) bootstrapper: Option<MemberId>,
 }
 
-/// The states of this node and of the linked nodes that have sent a hello, by node name.
+/// The states of this node and of the linked nodes that have sent their state, by node name.
 pub(crate) type LinkedNodes = BTreeMap<String, NodeState>;
 
 /// Why no group can be bootstrapped now.
@@ -79,8 +80,9 @@ pub(crate) enum BootstrapError {
 
 /// Returns the initial voters of a new group, given linked nodes of which none belongs to a group.
 ///
-/// Fails if these are no majority of the `expected` nodes, or if too few have a disk. Also fails if
-/// a node cannot read its files, because those may belong to an existing group.
+/// Fails if the nodes in `present` are no majority of the `expected` nodes, or if too few of them
+/// have a data directory. Also fails if a node cannot read its Raft files, because those files may
+/// belong to an existing group.
 pub(crate) fn initial_voters(
     present: &LinkedNodes,
     expected: usize,
@@ -107,26 +109,29 @@ pub(crate) fn bootstrapper(present: &LinkedNodes) -> Option<MemberId> {
     present.values().find(|node| node.can_vote).map(|node| node.member_id)
 }
 
-/// Returns true if a majority of the `expected` nodes names `member_id` as the bootstrapper.
-/// Without this check, two bootstrappers that cannot see each other could divide the nodes between
-/// them, and neither group might ever start.
+/// Returns true if a majority of the `expected` nodes has chosen `member_id` as the node that
+/// bootstraps the group. Without this check, two nodes that cannot see each other could each start
+/// a group. Each might win some of the other nodes, and neither group might ever get a majority.
 pub(crate) fn is_backed(member_id: MemberId, present: &LinkedNodes, expected: usize) -> bool {
     2 * present.values().filter(|node| node.bootstrapper == Some(member_id)).count() > expected
 }
 
-/// Returns true if a majority of the `expected` nodes is bound to `cluster_id`, so the group may
-/// write its first entry. Each node is bound to only one group, so no second group can have a
-/// majority.
+/// Returns true if a majority of the `expected` nodes has joined the group `cluster_id`, so that
+/// the group may write its first log entry. Each node belongs to only one group, so no second group
+/// can have a majority.
 pub(crate) fn is_agreed(cluster_id: &ClusterId, present: &LinkedNodes, expected: usize) -> bool {
     2 * present.values().filter(|node| node.cluster_id.as_ref() == Some(cluster_id)).count()
         > expected
 }
 
-/// Returns the cluster id of a peer that this node must adopt, if there is one.
+/// Returns the cluster id of a peer's Raft group, if this node must join that group.
 ///
-/// A node without a group adopts any cluster id. A node with a group adopts the cluster id of a
-/// later recovery of that group. A node without log entries also leaves its group for another group
-/// that has entries.
+/// That is so in three cases:
+///
+/// - This node has no group yet.
+/// - The peer has the same group with a higher `recoveries`: the group was restarted after the loss
+///   of its majority.
+/// - This node has no log entries, and the peer belongs to another group and does have entries.
 pub(crate) fn cluster_to_adopt<'p>(
     me: &NodeState,
     present: &'p LinkedNodes,

@@ -24,7 +24,8 @@ use crate::types::MemberId;
 /// Number of bytes that a disk must accept before a node that could not write uses it again.
 const FREE_SPACE_PROBE_BYTES: usize = 1 << 20;
 
-/// The directory for the group's files. It is created only when the node is bound to a group.
+/// The directory for the Raft group's files on this node. It is created on disk only when the node
+/// joins or bootstraps a group.
 pub struct Directory {
     pub(crate) path: PathBuf,
     _lock: Box<dyn Send + Sync>,
@@ -38,8 +39,8 @@ impl Directory {
         Directory { path, _lock: lock }
     }
 
-    /// Reads this node's member id and cluster id. Returns `None` if the node was never bound to a
-    /// group, and an error if the file is damaged or lost.
+    /// Reads this node's member id and cluster id from the file `identity`. Returns `None` if the
+    /// node has never belonged to a Raft group, and an error if the file is damaged or lost.
     pub(crate) fn identity(&self) -> io::Result<Option<(MemberId, ClusterId)>> {
         let bytes = match disk::read(&self.path.join("identity")) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -60,8 +61,8 @@ impl Directory {
         identity.map(Some).ok_or_else(|| io::Error::other("the file `identity` is damaged"))
     }
 
-    /// Binds this node to a group by saving its identity. The files of `member_id` must be
-    /// complete.
+    /// Makes this node the member `member_id` of the group `cluster_id`, by saving both in the file
+    /// `identity`. The log and snapshot files of `member_id` must be complete before this call.
     ///
     /// The files of the previous member id are kept, so that an operator can still look for writes
     /// that a recovery has lost. The files of older member ids are removed.
@@ -127,9 +128,10 @@ pub(crate) async fn blocking<R: Send + 'static>(
 
 // ---- Format versions ----------------------------------------------------------------------------
 //
-// Each of these files begins with a line that names its version, and ends with the XXH3 of all
-// bytes before. Later versions must keep both conventions, or this release takes their files for
-// damaged.
+// The files `identity`, `log` and `snapshot` each begin with one of the lines below, which names
+// the format version. Each ends with the XXH3 of all bytes before. Later versions must keep both
+// conventions. Otherwise this release would report their files as damaged, and not as written by
+// another release.
 
 pub(crate) const IDENTITY: &[u8] = b"tombolo identity 2\n";
 pub(crate) const LOG: &[u8] = b"tombolo log 2\n";

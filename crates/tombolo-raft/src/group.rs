@@ -1,4 +1,5 @@
-//! [`Group`], the interface through which the host uses the Raft group.
+//! [`Group`], the interface through which the *host*, the node that runs the Raft group, uses that
+//! group.
 //!
 //! The host creates one `Group`, polls [`Group::run`], and passes incoming messages to
 //! [`Group::receive`]. Most clusters have no strict table, so the group is dormant at first. It
@@ -46,9 +47,9 @@ pub struct NotLeader;
 pub struct Leader {
     /// Name of the node.
     pub name: String,
-    /// `Some` if this node is the leader. The value changes with each Raft term, and whenever this
-    /// node gets a new link. A change tells the host that its earlier messages to other nodes may
-    /// have been lost.
+    /// `Some` if this node is the leader. The value is opaque, and only its changes matter. It
+    /// changes with each Raft term, and whenever this node gets a new link. In both cases, earlier
+    /// messages between this node and others may have been lost, and the host must react to that.
     pub tenure: Option<[u64; 2]>,
 }
 
@@ -67,24 +68,26 @@ pub struct Group {
     pub(crate) followed: Mutex<Option<Instant>>,
     /// True once this node is about to stop, and wants a learner to take over its vote.
     pub(crate) is_leaving: AtomicBool,
-    /// Set by [`Group::compact`], and cleared when the manager begins the snapshot.
+    /// Set by [`Group::compact`] to request a snapshot. The loop in [`Group::run`] clears it when
+    /// it begins the snapshot.
     pub(crate) wants_snapshot: AtomicBool,
-    /// The absent nodes that an operator has [dismissed](Group::dismiss) on this node, each with
-    /// the time of its dismissal.
+    /// The nodes that are down, and whose votes an operator has asked to take away with
+    /// [`Group::dismiss`] on this node. Each has the time of that call.
     pub(crate) dismissed: Mutex<BTreeMap<String, Instant>>,
-    /// `None` until the group is needed.
+    /// The latest status. `None` until [`Group::need`] has activated the group, and a first status
+    /// is known.
     pub(crate) status: watch::Sender<Option<StrictStatus>>,
     /// Why no group can be bootstrapped although enough nodes are linked; see [`Group::refusal`].
     pub(crate) refusal: Mutex<Option<String>>,
-    /// True once this node or a peer has called [`Group::need`], or has found the files of a group.
-    /// Until then, the manager does not tick.
+    /// True once the group is active: this node or a peer has called [`Group::need`], or has found
+    /// the files of a group. Until then, the loop in [`Group::run`] does no periodic work.
     pub(crate) is_needed: AtomicBool,
-    /// True if [`Group::want`] was called since the manager's last tick.
+    /// True if [`Group::want`] was called since the last iteration of the loop in [`Group::run`].
     pub(crate) is_wanted: AtomicBool,
     pub(crate) recovery: Mutex<Option<Recovery>>,
     /// The time of the latest call of `tick_faster`.
     pub(crate) fast_ticks_since: Mutex<Instant>,
-    /// Wakes the manager before its next tick.
+    /// Wakes the loop in [`Group::run`] before its next periodic iteration.
     pub(crate) wakeup: Notify,
 }
 
@@ -125,8 +128,9 @@ impl Group {
         })
     }
 
-    /// Makes this node and its peers exchange their states. Until some node calls this or finds the
-    /// files of a group, no messages are sent.
+    /// Activates the group: makes this node and its peers exchange their Raft states, so that they
+    /// learn whether a group exists. Until some node calls this or finds the files of a group, no
+    /// messages are sent.
     pub fn need(&self) {
         if !self.is_needed.swap(true, Relaxed) {
             self.wakeup.notify_one();
@@ -182,7 +186,8 @@ impl Group {
         true
     }
 
-    /// Makes the manager tick faster for a while, because a new leader is about to take over.
+    /// Makes the loop in [`Group::run`] iterate more often for a while, because a new leader is
+    /// about to take over, and clients should resume quickly.
     pub(crate) fn tick_faster(&self) {
         *self.fast_ticks_since.lock() = Instant::now();
         self.wakeup.notify_one();
@@ -204,7 +209,8 @@ impl Group {
         self.followed.lock().is_some_and(|at| at.elapsed() < span)
     }
 
-    /// Returns true if this node belongs to a group, and its replica is running.
+    /// Returns true if this node belongs to a Raft group, and its instance of `openraft` is
+    /// running.
     pub fn is_bound(&self) -> bool {
         self.replica.lock().is_some()
     }
@@ -236,15 +242,15 @@ impl Group {
         all.map(|(member_id, name)| (*member_id, name.clone())).collect()
     }
 
-    /// Returns the member ids of the node `name`, for
-    /// [`ClusterView::retired`](crate::ClusterView::retired). A node may have several, because it
-    /// gets a new one whenever it starts with an empty directory. The result never has this node's
-    /// own id.
+    /// Returns the Raft member ids of the node `name`. When an operator removes the node, the host
+    /// lists these ids in [`ClusterView::retired`](crate::ClusterView::retired), so that they never
+    /// vote again. A node may have several ids, because it gets a new one whenever it starts with
+    /// an empty directory. The result never has this node's own id.
     pub fn member_ids_of(&self, name: &str) -> BTreeSet<u64> {
         let own = self.members_by_id().into_iter().filter(|(_, known)| known == name);
         let mut member_ids: BTreeSet<MemberId> = own.map(|(member_id, _)| member_id).collect();
-        // A data directory may have been restarted under another node name, so the hellos override
-        // the names in the membership.
+        // A data directory may have been restarted under another node name. So the ids that the
+        // linked nodes report now override the names in the Raft membership.
         for (peer, hello) in self.network.peers.lock().iter().map(|(it, peer)| (it, &peer.hello)) {
             let Some(member_id) = hello.as_ref().map(|hello| hello.node_state.member_id) else {
                 continue;
@@ -293,8 +299,8 @@ impl Group {
         self.wants_snapshot.store(true, Relaxed);
     }
 
-    /// Returns the status as of the manager's last tick, about 100 ms ago at most. `None` until the
-    /// group is [needed](Group::need).
+    /// Returns the status of the group, which is refreshed about every 100 ms. `None` until the
+    /// group has been activated; see [`Group::need`].
     pub fn status(&self) -> Option<StrictStatus> {
         self.status.borrow().clone()
     }
@@ -306,7 +312,8 @@ impl Group {
         Box::pin(async move {
             self.need();
             let mut status = self.status.subscribe();
-            // The manager publishes no status while it waits for the first hellos.
+            // No status is published until the linked nodes have sent their states, so waiting for
+            // a status also waits for those states.
             let _ = status.wait_for(Option::is_some).await;
             self.refusal.lock().clone()
         })

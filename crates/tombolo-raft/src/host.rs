@@ -28,7 +28,8 @@ pub struct ClusterView {
     pub retired: BTreeSet<u64>,
 }
 
-/// How up to date the host's state is. A greater value is more recent.
+/// How up to date the node's copy of the strict tables (the host's state machine) is. A greater
+/// value is more recent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Stage {
     /// The state is about to be replaced by the one in this node's files, which may be older.
@@ -55,7 +56,8 @@ pub trait Host: Send + Sync + 'static {
     /// Applies a committed command. Returns an error if the command does not fit the current state.
     fn apply(&self, command: &[u8]) -> io::Result<()>;
 
-    /// Returns true if applying `command` would [retire](ClusterView::retired) the member.
+    /// Returns true if `command` records that an operator has removed the member `member_id`, so
+    /// that applying it would add the id to [`ClusterView::retired`].
     fn retires(&self, command: &[u8], member_id: u64) -> bool;
 
     /// Reports that all entries up to `index` are applied.
@@ -64,9 +66,10 @@ pub trait Host: Send + Sync + 'static {
     /// Reports that the state has reached another [`Stage`].
     fn set_stage(&self, stage: Stage);
 
-    /// Called during a recovery, which may lose commands. The host must ensure that later commands
-    /// cannot be mistaken for lost ones. For example, it skips sequence numbers, so that no fencing
-    /// token is given out twice.
+    /// Called during a *recovery*, in which this node becomes the only voter after the majority was
+    /// lost. Committed commands that this node lacks are lost then. The host must ensure that later
+    /// commands cannot be mistaken for lost ones. For example, it skips sequence numbers, so that
+    /// no fencing token is given out twice.
     fn skip_lost(&self) -> io::Result<()>;
 
     /// Returns an estimate of the state's size in bytes. It must not wait for a lock that a long

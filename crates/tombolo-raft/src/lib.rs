@@ -5,6 +5,11 @@
 //! and the recovery from a lost majority. It does not know what the entries mean. The node that
 //! runs the group implements [`Host`], and uses the group through [`Group`].
 //!
+//! Three terms recur in this crate. The *host* is the node that runs the group. The *manager* is
+//! the loop that makes the group's decisions on each node, once every *tick*. A *hello* is the
+//! status message that each node sends to its peers. Unlike elsewhere in Tombolo, a *replica* here
+//! is a running instance of `openraft`.
+//!
 //! A *member* is a voter or a learner of the group. Its *member id* is a random number that belongs
 //! to the node's log, so a node that loses its disk returns as a new member.
 //!

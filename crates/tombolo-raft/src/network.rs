@@ -61,21 +61,23 @@ pub(crate) enum Message {
     RpcResponse(u64, Option<RpcResponse>),
 }
 
-/// The state of a node. It is sent on each new link and after each change, and by a leader on every
-/// tick.
+/// The status message that a node sends to its peers: its member id, its group and its health. It
+/// is sent on each new link and after each change. A leader also repeats it about every 100 ms.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) node_state: NodeState,
     /// The group's members, if the node is the leader and has a majority.
     pub(crate) leads: Option<Vec<MemberStatus>>,
     pub(crate) has_leader: bool,
-    /// The last entry of the node's log, but only while it has no leader. It tells which node is
-    /// best for a recovery.
+    /// The last entry of the node's log, but only while the node has no leader. If the majority is
+    /// lost, the group should be recovered on the node with the longest log, and this field tells
+    /// which node that is.
     pub(crate) last_entry: Option<LogId>,
     pub(crate) condition: NodeCondition,
 }
 
-/// One member in the leader's hello, so that followers can show its lag in their status.
+/// One member of the group, as the leader lists it in its [`Hello`]. Only the leader knows a
+/// member's lag, and followers show it in their status.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct MemberStatus {
     pub(crate) name: String,
@@ -84,17 +86,19 @@ pub(crate) struct MemberStatus {
     pub(crate) lag: Option<u64>,
 }
 
-/// The part of a hello that the leader needs to choose voters, and followers to see whether they
-/// keep up.
+/// The part of a node's [`Hello`] about its health. The leader uses it to choose voters, and
+/// followers use the leader's to see whether they keep up.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct NodeCondition {
     /// True if the node should lose its vote to a learner, because it is leaving or its disk hangs.
     pub(crate) wants_successor: bool,
-    /// The absent nodes that an operator has dismissed on this node.
+    /// The names of the nodes that are down, and whose votes an operator has asked this node to
+    /// take away; see `Group::dismiss`.
     pub(crate) dismissed: BTreeSet<String>,
     /// If the node is the leader: the index that a follower must reach to have caught up.
     pub(crate) applied: u64,
-    /// True if the node has a zone.
+    /// True if the node was configured with a zone (its location). Such a node may be far away, so
+    /// the leader pipelines its appends to it.
     pub(crate) has_zone: bool,
 }
 
@@ -129,7 +133,7 @@ pub(crate) enum RpcResponse {
     Install(SnapshotResponse<TypeConfig>),
 }
 
-/// A linked node that has sent a hello.
+/// A linked node that has sent its status message, a [`Hello`].
 pub(crate) struct Peer {
     pub(crate) link: u64,
     /// `None` if the node is built without strict tables.
@@ -143,11 +147,12 @@ pub(crate) struct Peer {
 /// This node's peers and its open requests.
 pub(crate) struct Network {
     pub(crate) host: Arc<dyn Host>,
-    /// True if this node has a zone.
+    /// True if this node was configured with a zone (its location). Its peers may then be far away,
+    /// so it uses longer election timeouts.
     pub(crate) has_zone: bool,
     pub(crate) peers: Mutex<BTreeMap<String, Peer>>,
-    /// True while this node sends no requests. A leader whose disk hangs mutes itself, so that the
-    /// others elect another.
+    /// True while this node sends no Raft requests, not even heartbeats. A leader whose disk hangs
+    /// sets this, so that the other nodes elect a new leader.
     pub(crate) is_muted: AtomicBool,
     calls: AtomicU64,
 }
@@ -170,8 +175,9 @@ impl Network {
         self.host.send(to, true, &message.encode());
     }
 
-    /// Records a hello that has arrived over the link with this number. A hello from an older link
-    /// is ignored. A newer link fails the open requests of the older one.
+    /// Records a peer's status message, which has arrived over the link with the number `link`. A
+    /// message from an older link is ignored. If the link is newer than the known one, the
+    /// unanswered requests on the old link fail.
     pub(crate) fn record_hello(&self, name: &str, link: u64, hello: Option<Hello>) {
         let mut peers = self.peers.lock();
         if peers.get(name).is_some_and(|known| known.link > link) {
@@ -190,8 +196,8 @@ impl Network {
 
     /// Forgets the peers that are not in `links`, and the requests whose callers have timed out.
     pub(crate) fn keep_links(&self, links: &BTreeMap<String, u64>) {
-        // A hello may have arrived over a link that is newer than `links`. Keep that peer for a
-        // moment.
+        // A peer may have sent its hello over a link that came up after `links` was read. Keep such
+        // a peer, as long as its hello is recent.
         let newest = links.values().copied().max().unwrap_or(0);
         self.peers.lock().retain(|name, peer| {
             peer.callers.retain(|_, caller| !caller.is_closed());
@@ -199,7 +205,8 @@ impl Network {
         });
     }
 
-    /// Returns true if the node with this member id has a zone, according to its hello.
+    /// Returns true if the node with this member id has reported that it was configured with a
+    /// zone, and so may be far away.
     pub(crate) fn is_in_zone(&self, member_id: MemberId) -> bool {
         let peers = self.peers.lock();
         let mut hellos = peers.values().filter_map(|peer| peer.hello.as_ref());
@@ -236,7 +243,8 @@ impl Network {
 }
 
 impl Peer {
-    /// Returns true if the peer's last hello is recent. A working leader sends one on every tick.
+    /// Returns true if the peer's last status message is recent. A working leader sends one about
+    /// every 100 ms, so an old message means that it may have failed.
     pub(crate) fn is_fresh(&self) -> bool {
         self.hello_time.elapsed() < HELLO_MAX_AGE
     }
@@ -384,10 +392,10 @@ impl From<VoteRequest<TypeConfig>> for WireVoteRequest {
 impl WireVoteRequest {
     /// Converts the request for a voter whose current vote is `own`.
     ///
-    /// `openraft` wants to know which leader is handing over, but the protocol does not say. So
-    /// this assumes the voter's current leader. A delayed request may then name the wrong leader,
-    /// and depose it. That costs an election, but cannot make a read stale, because no read relies
-    /// on the leader lease.
+    /// In a leadership transfer, `openraft` wants to know which leader is handing over, but the
+    /// wire format does not say. So this assumes the voter's current leader. A delayed request may
+    /// then name the wrong leader, and depose it. That costs an election, but cannot make a read
+    /// stale, because no read relies on Raft's time-based leader lease.
     pub(crate) fn to(self, own: Vote) -> VoteRequest<TypeConfig> {
         let leadership_transfer_from = self.is_transfer.then_some(own);
         VoteRequest { vote: self.vote, last_log_id: self.last_entry, leadership_transfer_from }
@@ -514,9 +522,10 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'_, S>
 
     /// Returns true if another append may be sent now.
     ///
-    /// Only followers with a zone get pipelined appends. A follower without a zone is assumed to be
-    /// near, so its response comes quickly. Waiting for that response lets all entries that arrive
-    /// meanwhile share the next message.
+    /// Only followers that were configured with a zone (a location) get pipelined appends, because
+    /// they may be far away. A follower without a zone is assumed to be near, so its response comes
+    /// quickly. Waiting for that response lets all entries that arrive meanwhile share the next
+    /// message.
     fn may_send(&self) -> bool {
         let bytes: usize = self.sent.iter().map(|it| it.bytes).sum();
         let is_small = self.sent.len() < MAX_IN_FLIGHT_APPENDS && bytes < MAX_IN_FLIGHT_BYTES;
@@ -530,8 +539,9 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'_, S>
         });
         let bytes = commands.sum();
         let requested = AppendRange::of(&request);
-        // Only a heartbeat with no append ahead of it is urgent. Otherwise it would overtake the
-        // entries whose commit it announces.
+        // An urgent message bypasses the queue of the link. So only a heartbeat with no append
+        // ahead of it may be urgent. Otherwise it would overtake the entries whose commit it
+        // announces.
         let is_urgent = request.entries.is_empty() && self.sent.is_empty();
         let result = self.network.call(self.member_id, is_urgent, RpcRequest::Append(request));
         self.sent.push_back(InFlightAppend { requested, bytes, result });

@@ -1,9 +1,9 @@
 //! A running member of the Raft group: an instance of `openraft`, with its log and state machine.
 //!
 //! A [`Replica`] belongs to one member id, and is not reused after it stops. The manager starts a
-//! new one when the node binds to another group, recovers, or moves between its files and memory
-//! after a disk fault. A replica without a directory keeps its log in memory, and is only ever a
-//! learner.
+//! new one when the node joins another group, recovers from a lost majority, or moves between its
+//! files and memory after a disk fault. A replica without a directory keeps its log in memory, and
+//! is only ever a learner.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -38,7 +38,8 @@ pub(crate) struct Replica {
     /// The disk error that occurred while a snapshot was arriving. The manager treats it as a
     /// fault.
     failed: OnceLock<String>,
-    /// The highest reading of the monotonic clock.
+    /// The highest reading of the monotonic clock so far, with which `is_clock_monotonic` detects a
+    /// clock that runs backwards.
     latest: Mutex<TokioInstant>,
 }
 
@@ -120,8 +121,9 @@ impl Replica {
         running.err().map(|error| error.to_string()).or_else(|| self.failed.get().cloned())
     }
 
-    /// Stops the replica and closes its log. The host keeps its state. Returns the log position of
-    /// that state, or `None` if the replica was stopped before.
+    /// Stops this Raft instance and closes its log. The host keeps its tables as they are. Returns
+    /// the last log entry and the membership that those tables reflect, or `None` if the instance
+    /// was stopped before.
     pub(crate) async fn stop(&self) -> Option<SnapshotMeta> {
         // An error only means that `openraft` has stopped already.
         let _ = self.raft.shutdown().await;
@@ -179,8 +181,9 @@ impl Replica {
         self.arriving.lock().take_if(|(known, _)| *known == number).map(|(_, snapshot)| snapshot)
     }
 
-    /// Returns true if this member is retired, or if its log has an unapplied entry that would
-    /// retire it. Such an entry may have been committed elsewhere.
+    /// Returns true if this member is *retired*, which means that an operator has removed it and it
+    /// must never vote again. Also returns true if its log has an unapplied entry that would retire
+    /// it, because that entry may have been committed elsewhere.
     pub(crate) async fn may_be_retired(&self, host: &dyn Host) -> io::Result<bool> {
         let metrics = self.metrics();
         let first = metrics.last_applied.map_or(0, |last| last.index + 1);
@@ -197,8 +200,9 @@ impl Replica {
         Ok(host.cluster_view().retired.contains(&self.member_id))
     }
 
-    /// Stops the replica, and applies the rest of its log for a recovery. This node does not know
-    /// these entries to be committed, but a leader may have acknowledged them to clients.
+    /// Stops this Raft instance, and applies all remaining entries of its log to the host. This
+    /// prepares a recovery from a lost majority. This node does not know these entries to be
+    /// committed, but a leader may have acknowledged them to clients.
     pub(crate) async fn stop_at_the_end(&self, host: &dyn Host) -> io::Result<()> {
         let position = self.stop().await.and_then(|position| position.last_log_id);
         let dir = self.state_machine.dir().expect("only a voter recovers").to_owned();
@@ -216,10 +220,11 @@ impl Replica {
     }
 }
 
-/// Creates the files of a new member id, and binds the node to `cluster_id`.
+/// Creates the log files of a new member id, and then saves that id and `cluster_id` as the node's
+/// identity.
 ///
-/// Without a `host`, the log is empty. With one, this is a recovery: the member is the only voter,
-/// and begins with a snapshot of the host's state.
+/// Without a `host`, the member starts with an empty log. With a `host`, this is a recovery from a
+/// lost majority: the member is the only voter, and begins with a snapshot of the host's state.
 pub(crate) async fn create_member_files(
     directory: Arc<Directory>,
     member_id: MemberId,

@@ -1,4 +1,5 @@
-//! Connects `openraft` to the host's state, and stores snapshots of that state.
+//! Connects `openraft` to the state of the *host*, the node that runs the group, and stores
+//! snapshots of that state. In Tombolo, the state is the strict tables.
 //!
 //! [`StateMachine`] passes committed commands to the host, and tracks the log position that the
 //! host's state has reached. It also decides when a snapshot [is due](StateMachine::is_due). The
@@ -59,8 +60,9 @@ struct StateMachineInner {
     host: Arc<dyn Host>,
     /// The directory of the member id. `None` if the log is in memory.
     dir: Option<PathBuf>,
-    /// The log position and the membership of the host's state. Locked while the state changes.
-    /// `None` after [`StateMachine::release`], when another replica may own the host.
+    /// The last applied log entry and the Raft membership that the host's state reflects. Locked
+    /// while the state changes. `None` after [`StateMachine::release`], because a new Raft instance
+    /// may then be changing the host's state.
     position: Mutex<Option<SnapshotMeta>>,
     /// The log position of the saved snapshot. Locked while that snapshot is replaced.
     kept: Mutex<Option<LogId>>,
@@ -124,15 +126,17 @@ impl StateMachine {
         self.0.saved.load(Relaxed).max(MIN_GROWTH)
     }
 
-    /// Returns true if no snapshot on disk has the state up to `id`, so that a restart would lack
-    /// it. Returns false while the snapshot is being replaced, because a hanging disk must not
-    /// block the caller.
+    /// Returns true if no snapshot on disk has the state up to the entry `id`, so that purging the
+    /// log up to `id` would lose data. Returns false on a node without a directory. Also returns
+    /// false, without waiting, while the snapshot is being replaced, because a hanging disk must
+    /// not block the caller.
     pub(crate) fn lacks_snapshot_of(&self, id: LogId) -> bool {
         self.dir().is_some() && self.0.kept.try_lock().is_ok_and(|kept| *kept < Some(id))
     }
 
-    /// Stops changing the host's state, and returns its log position. Later entries and snapshots
-    /// fail.
+    /// Detaches this state machine from the host, so that a new Raft instance can take over.
+    /// Returns the log position that the host's state has reached. From now on, applying an entry
+    /// or installing a snapshot fails.
     pub(crate) async fn release(&self) -> Option<SnapshotMeta> {
         self.0.position.lock().await.take()
     }

@@ -12,9 +12,10 @@ use crate::voters;
 
 /// Explains why a node that belongs to a group has no leader.
 ///
-/// A recovery can lose acknowledged writes, and a voter that is down may only be behind a network
-/// partition. So the text advises a recovery only if waiting cannot help: so many voters are linked
-/// again without their files that the others are no majority.
+/// A *recovery* makes one node the only voter, and can lose acknowledged writes. A voter that is
+/// down may only be behind a network partition, and come back. So the text advises a recovery only
+/// if waiting cannot help. That is the case when at least half of the voters are linked again but
+/// have lost their files, so that the rest can never form a majority.
 pub(crate) fn without_leader(
     members: &[StrictNode],
     present: &LinkedNodes,
@@ -31,7 +32,8 @@ pub(crate) fn without_leader(
                 again"
             .to_owned();
     }
-    // A voter that is linked but not up has another Raft member id, so its files are gone.
+    // `up` means that the voter's member id is linked. If only its node name is linked, the node
+    // has a new member id, so it has lost its files, unless it reports a disk fault.
     let is_wiped = |name: &&str| present.get(*name).is_some_and(|node| !node.has_fault);
     let wiped: Vec<&str> = missing.iter().copied().filter(is_wiped).collect();
     let reached = voters - missing.len();
@@ -122,8 +124,8 @@ mod tests {
     use crate::bootstrap::BootstrapError;
 
     /// Returns the reason that n1 gives for having no leader, while the voters n2 and n3 are not
-    /// up. `linked` has the nodes that are linked under another member id, each with true if it has
-    /// a disk fault.
+    /// up. `linked` lists the nodes that are linked under a new member id. The flag of each is true
+    /// if the node has a disk fault, and false if it has lost its files.
     fn reason(linked: &[(&str, bool)]) -> String {
         let voters = ["n1", "n2", "n3"].map(|name| StrictNode {
             name: name.to_owned(),

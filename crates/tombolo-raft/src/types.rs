@@ -88,9 +88,9 @@ impl AsyncRuntime for PlatformRuntime {
     }
 
     fn timeout<R, F: Future<Output = R> + Send>(limit: Duration, future: F) -> Self::Timeout<R, F> {
-        // `openraft` uses the heartbeat interval as the timeout of a heartbeat, which a round trip
-        // between continents exceeds. It has no setting for that, so recognise the timeout by its
-        // value.
+        // `openraft` uses the heartbeat interval as the timeout of a heartbeat too, and a round
+        // trip between continents takes longer. `openraft` has no separate setting for that
+        // timeout. So recognise it by its value, and substitute `HEARTBEAT_TIMEOUT`.
         TokioRuntime::timeout(
             if limit == HEARTBEAT_INTERVAL { HEARTBEAT_TIMEOUT } else { limit },
             future,

@@ -8,11 +8,13 @@
 //! `BrieflyAbsent`, and nothing changes. After ten seconds it is `Unfit`, and n4 takes its vote. If
 //! there were no learner, n3 would stay a voter.
 //!
-//! The choice follows these rules:
+//! A member is *fit* if it is linked, has a working disk, and has caught up with the log. The
+//! choice follows these rules:
 //!
 //! - The number of voters is 1, 2, 3, 5 or 7, and as high as the fit members allow.
-//! - Voters are spread over sites and zones. If fewer voters survive the loss of a zone where more
-//!   would not, the group has fewer.
+//! - Voters are spread over sites and zones. The group prefers fewer voters if only the smaller set
+//!   survives the loss of a zone. For example, with three nodes in zone a and one each in zones b
+//!   and c, three voters are chosen, one from each zone.
 //! - The number of voters never falls merely because a node is down.
 //!
 //! Invariant: after any change, a majority of the voters is fit.
@@ -28,8 +30,8 @@ const MAX_VOTERS: usize = 7;
 /// How suitable a member is as a voter. A smaller value is better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Fitness {
-    /// Fit, and linked for so long that it may replace a fit voter to improve the spread over
-    /// zones.
+    /// As healthy as `Fit`, and linked for so long that it may replace a healthy voter to improve
+    /// the spread over zones.
     Stable,
     /// Linked, with a disk that works and a log that has caught up.
     Fit,
@@ -38,7 +40,8 @@ pub(crate) enum Fitness {
     /// Absent, leaving, lagging or unable to vote. A voter keeps its vote until a learner can
     /// replace it.
     Unfit,
-    /// Dismissed or removed by an operator. It loses its vote even if no learner can replace it.
+    /// An operator has taken away the member's vote while it is down, or has removed the member. It
+    /// loses its vote even if no learner can replace it.
     Dismissed,
 }
 
@@ -71,8 +74,9 @@ pub(crate) fn failure_tolerance(
     sets.iter().map(of).min()?
 }
 
-/// Returns the voters that the group should have. Keeps the current voters if the new ones would
-/// lack a fit majority. `is_healthy` is true if all nodes of the cluster are linked.
+/// Returns the voters that the group should have. Keeps the current voters if a majority of the new
+/// ones would not be [`Fitness::Fit`] or better, that is, linked, caught up and able to vote.
+/// `is_healthy` is true if all nodes of the cluster are linked.
 pub(crate) fn wanted(members: &Members, is_healthy: bool) -> BTreeSet<MemberId> {
     let voters: BTreeSet<MemberId> =
         members.iter().filter(|it| it.1.votes).map(|it| *it.0).collect();
@@ -99,9 +103,14 @@ pub(crate) fn wanted(members: &Members, is_healthy: bool) -> BTreeSet<MemberId> 
     if 2 * wanted.iter().filter(is_fit).count() > wanted.len() { wanted } else { voters }
 }
 
-/// Picks `size` voters, one at a time. Each comes from the site, and then the zone, with the fewest
-/// voters so far. Unfit voters come last, and current voters win ties. A learner is eligible only
-/// with at least the fitness `needed`.
+/// Picks `size` voters, one at a time. The candidates are the current voters that are not
+/// dismissed, and the learners whose fitness is `needed` or better. Each pick compares them by
+/// these criteria, in order:
+///
+/// - A member that is not `Unfit` comes first.
+/// - Its site, and then its zone, should have the fewest voters picked so far.
+/// - A current voter is preferred to a learner.
+/// - The better fitness wins.
 fn choose(members: &Members, size: usize, needed: Fitness) -> BTreeSet<MemberId> {
     let mut chosen = BTreeSet::new();
     for _ in 0..size {
@@ -131,7 +140,8 @@ fn site(zone: &str) -> &str {
 }
 
 /// Returns a zone or site whose loss would leave no majority, given the zone of each voter. Sites
-/// count only if there are at least three, because one of two sites is always critical.
+/// count only if there are at least three, because with two sites, one of them always has at least
+/// half of the voters.
 pub(crate) fn critical_zone<'z>(zones: &[Option<&'z str>]) -> Option<&'z str> {
     let named: Vec<&str> = zones.iter().flatten().copied().collect();
     let sites: Vec<&str> = named.iter().map(|zone| site(zone)).collect();
@@ -148,8 +158,9 @@ mod tests {
     use super::Fitness::*;
     use super::*;
 
-    /// Parses members from a text such as `V l:a U:eu/a`. A capital letter is a voter. `v` is
-    /// stable, `l` fit, `m` missed, `u` unfit and `d` dismissed. The zone follows the colon.
+    /// Parses members from a text such as `V l:a U:eu/a`. Each letter gives a member's fitness: `v`
+    /// is `Stable`, `l` is `Fit`, `m` is `BrieflyAbsent`, `u` is `Unfit` and `d` is `Dismissed`. A
+    /// capital letter is a voter, and a small one a learner. The zone follows the colon.
     fn members(words: &str) -> Members {
         let member = |word: &str| {
             let (letter, zone) = word.split_once(':').map_or((word, None), |it| (it.0, Some(it.1)));

@@ -1,4 +1,5 @@
-//! The content of a backup file, inside the blocks of its container.
+//! The content of a backup file. The file is a *container* (`persistence::container`), which
+//! divides this content into *blocks* with checksums.
 //!
 //! A [`BackupHeader`] comes first, then the name and configuration of each table, and then the
 //! keys. A key is saved as one or more *pieces*: a string is one piece, and a large collection is
@@ -12,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use tombolo_core::TableConfig;
 use tombolo_data::saved::Piece;
 
-/// Tags that precede a table and a piece.
+/// The first byte of each item in a backup: `TABLE` for a table's name and configuration, and
+/// `PIECE` for a key or a part of a large key.
 const TABLE: u8 = 1;
 const PIECE: u8 = 2;
 
@@ -30,7 +32,8 @@ pub(super) struct BackupHeader {
 pub(super) enum BackupItem<'a> {
     /// A table. Tables are numbered in their order, from 0.
     Table(tombolo_wire::BackupTable),
-    /// A piece of a key: the number of its table, the decoded piece, and its encoded bytes.
+    /// A *piece*, which is a saved key or one part of a large collection. Contains the number of
+    /// its table, the decoded piece, and its encoded bytes.
     Piece(usize, Piece<'a>, &'a [u8]),
 }
 
@@ -40,7 +43,8 @@ pub(super) fn write_table(out: &mut Vec<u8>, name: &str, config: &TableConfig) {
     tombolo_wire::encode_backup_config(out, name, config);
 }
 
-/// Appends the tag and the table number that precede a piece.
+/// Appends the tag and the table number that precede a *piece*: a saved key, or one part of a large
+/// collection.
 pub(super) fn begin_piece(out: &mut Vec<u8>, table: u32) {
     out.push(PIECE);
     out.extend_from_slice(&table.to_le_bytes());
@@ -91,8 +95,8 @@ impl Default for BackupRecordCounter {
 }
 
 impl BackupRecordCounter {
-    /// Takes the next bytes of the file. Returns the number of records in the blocks that these
-    /// bytes complete.
+    /// Takes the next bytes of the file. The file consists of blocks, and only complete blocks are
+    /// read. Returns the number of records in the blocks that these bytes complete.
     ///
     /// # Errors
     ///

@@ -13,15 +13,16 @@
 //!
 //! # Lua conflict functions
 //!
-//! A table's policy `lua(union@0271…)` names its function only by the digest of a library's text.
-//! The servers keep each such text in the table [`FUNCTION_TEXTS`], under that digest. A table that
-//! is restored without its text cannot resolve conflicts. Three rules prevent that:
+//! A table's policy `lua(union@0271…)` names its function `union`, and identifies the Lua library
+//! that defines it only by a digest of the library's source code, its *text*. The servers keep each
+//! such text in the table [`FUNCTION_TEXTS`], under that digest. A table that is restored without
+//! its text cannot resolve conflicts. Three rules prevent that:
 //!
 //! 1. A backup of one table also has the text that the table names, as a second table with one key.
 //! 2. A restore of one table also restores the text that the table names.
-//! 3. A restore never deletes a text, not even an exact restore. A table that is newer than the
-//!    backup may need the text. An unused text does no harm, because the text of a digest never
-//!    changes.
+//! 3. A restore never deletes a text, not even an *exact* restore, which otherwise deletes the keys
+//!    that the backup lacks. A table that is newer than the backup may need the text. An unused
+//!    text does no harm, because the text of a digest never changes.
 //!
 //! A configuration file can define a table with `lua(union)` before any library is loaded. That
 //! policy names no text yet, so a restore completes it with the digest from the backup.
@@ -36,11 +37,13 @@ use tombolo_wire::BackupTable;
 /// are table names.
 pub const DATABASE_NUMBERS: &str = "tombolo:databases";
 
-/// Name of the table that has the text of each library that a policy has named, by its digest.
+/// Name of the system table that stores the source code of the Lua libraries that conflict policies
+/// use. Each key is the digest of a library's source, as in the policy `lua(NAME@DIGEST)`.
 pub const FUNCTION_TEXTS: &str = "tombolo:policies";
 
-/// Returns the configuration of [`DATABASE_NUMBERS`], and an encoded piece for each database number
-/// of `table`. `None` if the table has no number.
+/// Returns what a backup of the single table `table` must include for its Redis database numbers:
+/// the configuration of [`DATABASE_NUMBERS`], and each of its records that names `table`, encoded
+/// as in a backup. `None` if the table has no number.
 pub(super) fn saved_numbers(node: &Node, table: &str) -> Option<(TableConfig, Vec<Vec<u8>>)> {
     let numbers = node.raw_table(DATABASE_NUMBERS).filter(|_| table != DATABASE_NUMBERS)?;
     let mut keys = Vec::new();
@@ -66,8 +69,9 @@ pub(super) fn parse_number<'a>(piece: &Piece<'a>) -> Option<(u8, &'a [u8])> {
     Some((str::from_utf8(piece.key).ok()?.parse().ok()?, piece.string()?))
 }
 
-/// Returns the configuration of [`FUNCTION_TEXTS`], and an encoded piece with the text that
-/// `policy` names. `None` if the policy names no text, or if this node lacks the text.
+/// Returns what a backup must include for a Lua `policy`: the configuration of [`FUNCTION_TEXTS`],
+/// and its record with the source of the policy's library, encoded as in a backup. `None` if the
+/// policy names no library by its digest, or if this node lacks that source.
 pub(super) fn saved_text(node: &Node, policy: &Policy) -> Option<(TableConfig, Vec<u8>)> {
     let digest = policy.lua_digest()?.as_bytes();
     let texts = node.raw_table(FUNCTION_TEXTS)?;
@@ -82,37 +86,41 @@ pub(super) fn saved_text(node: &Node, policy: &Policy) -> Option<(TableConfig, V
     Some((texts.config(), piece))
 }
 
-/// Returns true if `known` is `lua(NAME)` without a digest, and `saved` is `lua(NAME@DIGEST)`.
+/// Returns true if the backup's policy `saved` is `lua(NAME@DIGEST)`, and the table's current
+/// policy `known` is the same `lua(NAME)` without a digest. The restore can then add the digest.
 pub(super) fn completes(saved: &Policy, known: &Policy) -> bool {
     let (Policy::Lua(saved), Policy::Lua(known)) = (saved, known) else { return false };
     saved.split_once('@').is_some_and(|(name, _)| name == known)
 }
 
-/// Tracks which Lua texts a restore needs, and which of them the backup has.
+/// Tracks which *texts* (sources of Lua libraries) the conflict policies of the restored tables
+/// need, and which of them the backup contains.
 #[derive(Default)]
 pub(super) struct RestoredTexts {
-    /// The backup's table [`FUNCTION_TEXTS`] with its number, until the restore opens it. That
-    /// happens after all other tables are known, because their policies decide which texts are
-    /// needed.
+    /// The backup's table [`FUNCTION_TEXTS`] and its position in the backup, until the restore
+    /// opens that table. It is opened only after all other tables are known, because their policies
+    /// decide which Lua sources are needed.
     pub(super) unopened: Option<(usize, BackupTable)>,
-    /// The digests that the restored tables name.
+    /// The digests of the Lua libraries that the policies of the restored tables name.
     needed: BTreeSet<Vec<u8>>,
-    /// The digests among `needed` whose texts the backup has.
+    /// The digests among `needed` for which the backup has the library's source.
     found: BTreeSet<Vec<u8>>,
 }
 
 impl RestoredTexts {
-    /// Notes that a restored table has this policy, in the backup or in the cluster.
+    /// Notes that a restored table has this policy, in the backup or in the cluster. If the policy
+    /// names a Lua library, the restore needs that library's source.
     pub(super) fn note_policy(&mut self, policy: &Policy) {
         self.needed.extend(policy.lua_digest().map(|digest| digest.as_bytes().to_vec()));
     }
 
-    /// Returns true if some restored table names a text.
+    /// Returns true if the policy of some restored table names a Lua library.
     pub(super) fn needs_any(&self) -> bool {
         !self.needed.is_empty()
     }
 
-    /// Notes that the backup has the text of `digest`. Returns true if a restored table names it.
+    /// Notes that the backup has the source of the Lua library with this `digest`. Returns true if
+    /// the policy of a restored table names that library.
     pub(super) fn note_text(&mut self, digest: &[u8]) -> bool {
         let is_needed = self.needed.contains(digest);
         if is_needed {
@@ -121,7 +129,8 @@ impl RestoredTexts {
         is_needed
     }
 
-    /// Returns true if the backup or the node has the text that `policy` names.
+    /// Returns true if the backup or the node has the source of the Lua library that `policy`
+    /// names.
     pub(super) fn has_text(&self, node: &Node, policy: &Policy) -> bool {
         let is_found = |digest: &str| self.found.contains(digest.as_bytes());
         policy.lua_digest().is_some_and(is_found) || saved_text(node, policy).is_some()

@@ -7,8 +7,9 @@
 //!
 //! If a table has a conflict function in Lua, the backup includes the function's source.
 //!
-//! For a table with [`OwnerDown::Hide`](crate::OwnerDown::Hide), a restore creates the table, but
-//! neither writes nor deletes its records; see [`RestoreOptions::adopt_owned`].
+//! In a table with [`OwnerDown::Hide`](crate::OwnerDown::Hide), each record belongs to a running
+//! process or a client lease. So a restore creates such a table, but neither writes nor deletes its
+//! records; see [`RestoreOptions::adopt_owned`].
 
 pub(crate) mod format;
 pub(crate) mod metadata;

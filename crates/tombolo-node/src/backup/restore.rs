@@ -1,16 +1,18 @@
 //! Restores a backup while its bytes arrive.
 //!
-//! A backup has the configurations of its tables first, and then the pieces of their keys. For each
-//! table, [`Restore`] opens or creates the table, and starts a [`TableRestore`]. That compares each
-//! saved key with the table, and writes the keys that differ. Deletes wait until the entire file
-//! has arrived, so that a truncated file deletes nothing.
+//! A backup has the configurations of its tables first, and then their keys in *pieces*: a string
+//! is one piece, and a large collection is many. For each table, [`Restore`] opens or creates the
+//! table, and starts a [`TableRestore`]. A `TableRestore` compares each saved key with the table,
+//! and writes the keys that differ. An *exact* restore also deletes the keys that the backup lacks.
+//! Those deletes wait until the entire file has arrived, so that a truncated file deletes nothing.
 //!
 //! Three kinds of tables are special:
 //!
 //! - The records of a table with `owner_down=hide` are left alone; see
 //!   [`RestoreOptions::adopt_owned`].
-//! - The texts of Lua functions go with the tables that name them; see `metadata.rs`.
-//! - The database numbers go with their tables too; see `metadata.rs`.
+//! - The *texts*, the sources of Lua conflict functions, are restored with the tables whose
+//!   policies name them; see `metadata.rs`.
+//! - The Redis database numbers are saved with their tables too; see `metadata.rs`.
 
 use super::format::{self, BackupHeader, BackupItem};
 use super::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS, RestoredTexts, completes, parse_number};
@@ -40,9 +42,9 @@ pub struct RestoreOptions {
     pub protected: Vec<String>,
     /// If true, nothing is written, and the result reports what a restore would do.
     pub dry_run: bool,
-    /// If true, the restore also deletes the keys that are not in the backup, or that have expired
-    /// in it. With a backup of all tables, this empties the tables that are not in the backup. It
-    /// needs about 30 bytes of memory for each key.
+    /// If true, the restore is *exact*: it also deletes the keys that are not in the backup, or
+    /// that have expired in it. With a backup of all tables, this empties the tables that are not
+    /// in the backup. It needs about 30 bytes of memory for each key.
     pub exact: bool,
     /// True to restore the records of tables with [`OwnerDown::Hide`] too. They then belong to the
     /// restoring node, and stay until that node restarts.
@@ -83,14 +85,18 @@ pub struct Restore {
     /// The tables of the backup by their numbers. `None` for those that are not being restored.
     targets: Vec<Option<TableRestore>>,
     texts: RestoredTexts,
-    /// The position of [`DATABASE_NUMBERS`] in the backup, if its records are only reported.
+    /// The position of the table [`DATABASE_NUMBERS`] in the backup, if its records are not to be
+    /// written. When a single table is restored, its database numbers are only listed in its
+    /// report.
     reported_numbers: Option<usize>,
-    /// Tables and keys that an exact restore does not delete, although the backup lacks them.
+    /// Keys, each with its table's name, that the restore does not delete although the backup lacks
+    /// them. Only a restore with [`RestoreOptions::exact`] deletes keys.
     protected_keys: Vec<(String, Vec<u8>)>,
     /// Names of the nodes that were linked when the restore began.
     up: BTreeSet<String>,
-    /// True from the start of a call of `feed` until it succeeds. If it is true at the next call,
-    /// some bytes may have been skipped.
+    /// True from the start of a call of `feed` until it succeeds. If it is still true when the next
+    /// call begins, the previous call failed or was cancelled. Some bytes may then have been
+    /// skipped, so the restore must not continue.
     is_feeding: bool,
 }
 
@@ -128,7 +134,8 @@ impl Restore {
         self.targets.iter().flatten().map(|target| &target.report).find(|it| it.name == table)
     }
 
-    /// Keeps an exact restore from deleting a key. If the backup has the key, it is still restored.
+    /// Keeps a restore with [`RestoreOptions::exact`] from deleting `key` of `table`, even if the
+    /// backup lacks the key. If the backup has the key, it is still restored.
     pub fn protect_key(&mut self, table: &str, key: &[u8]) {
         self.protected_keys.push((table.to_owned(), key.to_vec()));
     }
@@ -200,7 +207,8 @@ impl Restore {
         }
     }
 
-    /// Restores the items of one block, and writes the keys that the block completes.
+    /// Processes one block of the backup file: opens the tables that it lists, and writes each key
+    /// whose last part is in this block.
     async fn restore_block(&mut self, block: &[u8]) -> Result<(), RestoreError> {
         let mut rest = block;
         if self.header.is_none() {
@@ -250,8 +258,10 @@ impl Restore {
         Ok(())
     }
 
-    /// Returns true if the restore or the backup is of one table, and that table is not
-    /// [`DATABASE_NUMBERS`]. Call this when the configuration of [`DATABASE_NUMBERS`] arrives.
+    /// Returns true if the backup's records of [`DATABASE_NUMBERS`] must only be reported, and not
+    /// written. That is the case if the restore or the backup is of a single table other than
+    /// [`DATABASE_NUMBERS`]. Call this when the configuration of [`DATABASE_NUMBERS`] is read from
+    /// the backup.
     fn is_of_other_table(&self) -> bool {
         let has_one_table = self.header.as_ref().is_some_and(|header| !header.has_all_tables);
         has_one_table && !self.targets.is_empty()
@@ -267,7 +277,9 @@ impl Restore {
         }
     }
 
-    /// Passes a piece to the table with this number, unless the piece is not to be restored.
+    /// Passes a *piece* (a saved key, or one part of a large collection) to the restore of the
+    /// table at position `number` in the backup. Skips the piece if that table is not being
+    /// restored, or if the piece is a Lua source that is not needed.
     async fn take_piece(
         &mut self,
         number: usize,
@@ -291,8 +303,9 @@ impl Restore {
         target.take(piece, encoded).await
     }
 
-    /// Opens the backup's table of Lua texts, if it has one that is selected or needed. Call this
-    /// after the configurations of all tables have arrived. Further calls do nothing.
+    /// Opens the backup's table of Lua sources, [`FUNCTION_TEXTS`], if the options select it or the
+    /// policy of a restored table needs it. Call this after the configurations of all tables have
+    /// been read. Further calls do nothing.
     async fn open_texts(&mut self) -> Result<(), RestoreError> {
         let Some((number, table)) = self.texts.unopened.take() else { return Ok(()) };
         if self.wants(FUNCTION_TEXTS) || self.texts.needs_any() {
@@ -333,7 +346,8 @@ impl Restore {
                 table = Some(created.map_err(failed)?);
             }
         }
-        // With the saved text, an operator can give the table its saved policy again.
+        // Restore the Lua source for the saved policy even if the table keeps another policy, so
+        // that an operator can switch back to the saved one.
         self.texts.note_policy(&saved.policy);
         self.texts.note_policy(&policy);
         let mut target = TableRestore::new(report, policy, table, self.options.dry_run, mode);
@@ -342,14 +356,15 @@ impl Restore {
         Ok(target)
     }
 
-    /// Changes a table's policy `lua(NAME)` to the saved `lua(NAME@DIGEST)`, if that text is
-    /// available now.
+    /// If a table's policy is `lua(NAME)` without a digest, changes it to the backup's
+    /// `lua(NAME@DIGEST)`, provided that the source of that Lua library is available now.
     async fn complete_policy(&self, target: &mut TableRestore) {
         let completed = target.completed_policy.take();
         let Some(saved) = completed.filter(|it| self.texts.has_text(&self.node, it)) else {
             return;
         };
-        // A server may have completed the policy meanwhile, from a library that was loaded.
+        // Check again: a server may have added a digest to the policy meanwhile, because a client
+        // has loaded the library.
         let complete = |mut config: TableConfig| {
             if completes(&saved, &config.policy) {
                 config.policy = saved.clone();
@@ -379,8 +394,9 @@ impl Restore {
         let engine = self.node.engine();
         report.lacks_lua_text =
             matches!(policy, Policy::Lua(_)) && !self.texts.has_text(&self.node, policy);
-        // The peers have not yet announced their functions for a table that was just created. But
-        // each has named the resolvers of its builder when it linked.
+        // For a table that was just created, the peers have not yet announced whether they have its
+        // function. But each peer's handshake has listed the resolvers that were registered with
+        // its `NodeBuilder`.
         let lacks_rust_function = registered_name(policy).is_some_and(|name| {
             !table.as_ref().is_some_and(|table| engine.has_function_of(table))
                 && !engine.membership().has_function(name)
@@ -391,8 +407,8 @@ impl Restore {
     }
 
     /// Waits until the nodes that are up have every write that this node has of the restored
-    /// tables. That includes the writes of an earlier restore. Returns the nodes that are down and
-    /// lack some.
+    /// tables, including the writes of an earlier restore. Returns the names of the nodes that are
+    /// down and lack some of these writes.
     async fn confirm(&self, targets: &[TableRestore]) -> Result<Vec<String>, RestoreError> {
         let tables = targets.iter().filter_map(|target| target.table.as_ref());
         // The writes to a strict table are on the disks of a majority already.
@@ -436,8 +452,9 @@ impl Restore {
 /// the configuration `known`.
 ///
 /// A backup has no siblings, so the policy hardly matters. For example, a table whose Lua library
-/// was edited after the backup has another digest, and must still be restored. Only two effects of
-/// a policy count: `per=` changes the keys of a bag's records, and collections need `newest`.
+/// was edited after the backup has another digest, and must still be restored. A policy matters in
+/// only two ways. Its option `per=` (a bag's secondary key) changes the keys under which the
+/// records are stored. And Redis collections can exist only under the policy `newest`.
 fn takes_keys_of(known: &TableConfig, saved: &TableConfig, had_fragments: bool) -> bool {
     let mut expected = saved.clone();
     expected.evict = known.evict;

@@ -1,10 +1,13 @@
 //! Restores the keys of one table, and defines the results and errors of a restore.
 //!
 //! Suppose that the backup has `a = 1` and `b = 2`, and the table has `a = 1` and `c = 3`.
-//! [`TableRestore`] skips `a`, because it is equal, and writes `b`. An exact restore also remembers
-//! the hashes of `a` and `b`, and deletes `c` at the end. So repeating a restore is safe and cheap.
+//! [`TableRestore`] skips `a`, because it is equal, and writes `b`. An *exact* restore, which
+//! deletes the keys that the backup lacks, also remembers the hashes of `a` and `b`, and deletes
+//! `c` at the end. So repeating a restore is safe and cheap.
 //!
-//! The writes are ordinary transactions, of limited size. A large collection spans several.
+//! The backup stores keys in *pieces*: a string is one piece, and a large collection is many. The
+//! pieces are written by ordinary transactions of limited size, so a large collection spans several
+//! transactions.
 
 use crate::acknowledgement::Ack;
 use crate::clock::now;
@@ -28,13 +31,15 @@ use xxhash_rust::xxh3::xxh3_128;
 /// node, so it must stay short.
 const MAX_TRANSACTION_WRITES: usize = 1_024;
 
-/// The size of the pieces at which a transaction is committed.
+/// The number of bytes of backup data at which a transaction is committed, even if it has few
+/// writes.
 const MAX_TRANSACTION_BYTES: usize = 256 << 10;
 
 /// What a restore does to the records of one table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RestoreMode {
-    /// It only counts the saved records, because they belonged to leases or nodes.
+    /// The restore writes nothing, and only counts the saved records. This is for tables whose
+    /// records belong to client leases or processes, which a backup cannot bring back.
     SkipOwned,
     /// It writes the saved keys, and leaves other keys alone.
     Write,
@@ -47,7 +52,9 @@ pub(super) struct TableRestore {
     pub(super) report: RestoredTable,
     /// The policy that the table has after the restore.
     pub(super) policy: Policy,
-    /// The saved policy `lua(NAME@DIGEST)`, if the table has `lua(NAME)` and so names no text yet.
+    /// The backup's policy `lua(NAME@DIGEST)`, if the table's own policy is `lua(NAME)` without a
+    /// digest. The table gets this policy at the end of the restore, if the Lua source is
+    /// available.
     pub(super) completed_policy: Option<Policy>,
     /// `None` in a dry run, if a restore would create the table.
     pub(super) table: Option<RawTable>,
@@ -55,22 +62,23 @@ pub(super) struct TableRestore {
     mode: RestoreMode,
     /// Hashes of the keys that the backup has, if the others are to be deleted.
     saved: Option<HashSet<u128>>,
-    /// The key whose pieces are arriving. It is written only once all are here, so that a file
-    /// which ends early leaves no key half replaced.
+    /// The key whose parts (*pieces*) are still being read from the backup. The key is written only
+    /// once all its parts are here, so that a file which ends early leaves no key half replaced.
     open: Option<PartialKey>,
-    /// Pieces that wait for their transaction.
+    /// The encoded keys that the next transaction will write.
     unwritten: EncodedPieces,
     ack: Ack,
 }
 
-/// A key whose last piece has not arrived yet.
+/// A large collection of which only some parts (*pieces*) have been read from the backup so far.
 struct PartialKey {
     comparison: Comparison,
     pieces: Vec<EncodedPieces>,
     bytes: usize,
 }
 
-/// Encoded pieces of keys.
+/// Saved keys, or parts of large keys, in the encoding of the backup, with the number of writes
+/// that restoring them takes.
 #[derive(Default)]
 struct EncodedPieces {
     bytes: Vec<u8>,
@@ -99,12 +107,14 @@ impl TableRestore {
         }
     }
 
-    /// Returns the size of the buffered pieces of the key that is not complete yet.
+    /// Returns the bytes that are buffered for a key whose last part has not been read from the
+    /// backup yet.
     pub(super) fn partial_key_bytes(&self) -> usize {
         self.open.as_ref().map_or(0, |open| open.bytes)
     }
 
-    /// Takes the next piece of the table. The last piece of a key restores the key, if it differs.
+    /// Takes the table's next *piece*: a saved key, or one part of a large collection. After the
+    /// last piece of a key, the key is written, unless the table already has the same value.
     pub(super) async fn take(
         &mut self,
         piece: &Piece<'_>,
@@ -159,8 +169,9 @@ impl TableRestore {
         Ok(())
     }
 
-    /// Waits until this node's copy of the table is up to date. An older copy could have a saved
-    /// value that the cluster has replaced, and the key would be skipped.
+    /// Waits until this node's replica of the table is up to date. The restore skips keys that
+    /// already have their saved value. On an outdated replica, a key could still have that value
+    /// although the cluster has replaced it, and would wrongly be skipped.
     pub(super) async fn caught_up(&self) -> Result<(), RestoreError> {
         let Some(table) = &self.table else { return Ok(()) };
         let begun = current().monotonic();
@@ -191,7 +202,8 @@ impl TableRestore {
         saved.extend(own.map(|(_, key)| xxh3_128(key)));
     }
 
-    /// Deletes the keys that the backup lacks, if the restore is exact.
+    /// In a restore with the option `exact`, deletes the table's keys that the backup lacks.
+    /// Otherwise does nothing.
     pub(super) async fn delete_others(&mut self) -> Result<(), RestoreError> {
         let (Some(table), Some(mut known)) = (self.table.clone(), self.saved.take()) else {
             return Ok(());
@@ -214,7 +226,7 @@ impl TableRestore {
         }
     }
 
-    /// Adds pieces to the next transaction, and runs that once it is full.
+    /// Adds encoded keys to the next transaction, and runs that transaction once it is full.
     async fn write(&mut self, pieces: EncodedPieces) -> Result<(), RestoreError> {
         if self.dry_run {
             return Ok(());
@@ -229,14 +241,15 @@ impl TableRestore {
         Ok(())
     }
 
-    /// Writes all pieces that wait.
+    /// Writes the buffered keys in one transaction.
     pub(super) async fn flush(&mut self) -> Result<(), RestoreError> {
         let EncodedPieces { bytes, .. } = std::mem::take(&mut self.unwritten);
         let Some(table) = self.table.as_ref().filter(|_| !bytes.is_empty()) else { return Ok(()) };
         match table.restore_pieces(&bytes, self.ack, RESTORE_WRITE_TIMEOUT).await {
             Ok(()) => {}
-            // Acknowledgements only keep the send queues short. A peer that is too slow for that
-            // gets the rest by a sync, and the end of the restore waits for it.
+            // The restore waits for acknowledgements only to keep the send queues short. If a peer
+            // is too slow, stop waiting. That peer gets the remaining writes by a sync, and the end
+            // of the restore waits for that.
             Err(WriteError::Timeout(_)) => self.ack = Ack::Local,
             Err(error) => return Err(self.failure(error)),
         }
@@ -270,8 +283,8 @@ fn some_keys(table: &RawTable, cursor: u64) -> (Vec<Box<[u8]>>, u64) {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Restored {
-    /// The result for each table in the backup, followed by the tables that an exact restore has
-    /// emptied.
+    /// The result for each table in the backup, followed by the tables that are not in the backup,
+    /// and that the option `exact` has therefore emptied.
     pub tables: Vec<RestoredTable>,
     /// The names of the nodes that were down. They get the data when they return. All other nodes
     /// already have it.
@@ -296,7 +309,8 @@ pub struct RestoredTable {
     pub same: u64,
     /// The number of keys that were skipped, because they have expired since the backup was made.
     pub expired: u64,
-    /// The number of keys that an exact restore deleted, because they are not in the backup.
+    /// The number of keys that were deleted because they are not in the backup. Only a restore with
+    /// the option `exact` deletes keys.
     pub deleted: u64,
     /// The number of records that were skipped, because they belonged to a lease or a node: see
     /// [`RestoreOptions::adopt_owned`](crate::backup::RestoreOptions::adopt_owned).
@@ -356,8 +370,9 @@ pub enum RestoreError {
     /// such keys for collections. Change the table's policy to `last_writer_wins`, which reserves
     /// no keys, and repeat the restore.
     ///
-    /// A backup can have such keys if its table had a policy other than `newest`, or had fragments
-    /// in release 0.3.0 or earlier.
+    /// A backup can have such keys if its table had a policy other than `newest`. It can also have
+    /// them if it comes from release 0.3.0 or earlier, and its table was divided into fragments, a
+    /// feature that no longer exists.
     #[error(
         "table {table:?} is restored only in part: a key begins with the bytes FF 54 FF, which the \
          policy newest reserves for collections. Run `tombolo alter {table} --policy \
@@ -371,8 +386,9 @@ pub enum RestoreError {
     /// was deleted. One large collection may contain only some of its elements from the backup.
     #[error("the restore was interrupted, and is done only in part; run it again")]
     Interrupted,
-    /// All keys were restored on this node, but a connected node cannot receive them, because the
-    /// table has a blocked merge with that node.
+    /// All keys were restored on this node, but a connected node cannot receive them. The table's
+    /// merge with that node is blocked: after a network partition, the two keep separate data until
+    /// an operator decides.
     #[error(
         "everything was restored on this node, but {node} does not get table {table:?} while \
          their merge is blocked; `tombolo preview` shows why. Unblock the merge, and run the \

@@ -22,7 +22,8 @@ use tombolo_data::saved::CollectionSaver;
 use tombolo_store::CowSnapshot;
 use tombolo_store::{ExportLosses, ExportReader, ExportedValue};
 
-/// The number of snapshot steps after which the backup goes on with the next table.
+/// The backup reads its tables in turns. This is the largest number of steps through one table's
+/// snapshot in a turn. Each step yields a few keys.
 const KEYS_PER_TURN: usize = 512;
 
 /// A backup in progress, from [`Node::backup`]. Iterate over it to get the bytes of the backup
@@ -39,9 +40,12 @@ const KEYS_PER_TURN: usize = 512;
 /// table, they may take at most 64 MiB or a quarter of its size, and less under a tight memory
 /// limit.
 pub struct Backup {
-    /// The container; `None` after its end.
+    /// Divides the output into blocks with checksums. `None` once the file is complete, or after an
+    /// error.
     writer: Option<ContainerWriter>,
-    /// The tables that have keys left. They take turns, so that none piles up replaced values.
+    /// The tables that still have keys to save. They are read in turns, because a table keeps its
+    /// overwritten values in memory until they are saved, and a table that had to wait would
+    /// collect too many.
     sources: VecDeque<TableBackup>,
     out: Vec<u8>,
 }
@@ -79,7 +83,8 @@ impl Node {
         let mut out = Vec::new();
         let mut writer = ContainerWriter::new(ContainerKind::Backup, &mut out);
         writer.raw().extend(postcard::to_stdvec(&header).expect("a vector takes any size"));
-        // The records of other tables that a single table needs.
+        // A backup of one table also includes the records of system tables that it depends on: its
+        // database numbers, and the source of its Lua conflict function.
         let mut extras = Vec::new();
         for table in &tables {
             let config = table.config();
@@ -181,12 +186,14 @@ struct TableBackup {
     /// The number of the table in the file.
     number: u32,
     snapshot: TableSnapshotReader,
-    /// The rest of a large collection.
+    /// The unsaved rest of the current key, if that is a collection too large to be saved in one
+    /// step.
     saving: Option<CollectionSaver>,
 }
 
 impl TableBackup {
-    /// Saves some keys, or a piece of a large one. Returns false at the end of the table.
+    /// Saves some keys, or the next part of a large collection. Returns false at the end of the
+    /// table.
     fn save(
         &mut self,
         writer: &mut ContainerWriter,
@@ -302,7 +309,8 @@ impl TableSnapshotReader {
 /// The keys of a table at one moment, as Redis can store them; from
 /// [`TableSnapshotReader::into_export`].
 ///
-/// Each key of a bag is a set, and a record with a lease expires at the end of the lease's term.
+/// Redis has neither bags nor leases. So a key of a bag, which has several values, becomes a set. A
+/// record that belongs to a client lease gets the lease's current end as its expiry time.
 pub struct TableExport {
     name: String,
     reader: ExportReader,

@@ -25,14 +25,15 @@ use tombolo_data::encoding::{BagFormat, SecondKey};
 use tombolo_data::{MergedSiblings, Subject};
 use tombolo_store::{SiblingView, ViewResult};
 
-/// Longest time for which readers skip a key after the function panicked, in milliseconds.
+/// After the application's conflict function has panicked for a key, reads of that key do not call
+/// the function again for up to this many milliseconds. They treat the key as unresolved.
 const PANIC_PAUSE_MILLIS: u64 = 1_000;
 
-/// Age in milliseconds at which a running call counts as stuck.
+/// Time in milliseconds after which a running call of a conflict function counts as stuck.
 const STUCK_CALL_MILLIS: u64 = 100;
 
-/// Number of stuck calls at which the function is not called for any key, because each stuck call
-/// occupies a thread.
+/// Once this many calls of a table's conflict function are stuck, the function is not called for
+/// any further key, because each stuck call occupies a thread.
 const MAX_STUCK_CALLS: usize = 16;
 
 /// Returns true if the policy can leave a conflict unresolved: either it calls a function, which
@@ -76,7 +77,8 @@ pub(crate) struct ConflictResolver {
     versions: Option<VersionSource>,
     /// True if the policy calls a Lua function, a resolver or a version function.
     pub(crate) calls_application: bool,
-    /// The form of the records if the table is a bag.
+    /// Describes how the records are encoded if the table is a bag, which has several values
+    /// (objects) for each key.
     pub(crate) objects: BagFormat,
     is_bag: bool,
     monitor: CallMonitor,
@@ -138,9 +140,10 @@ impl ConflictResolver {
         }
     }
 
-    /// Applies the policy to two or more visible siblings that differ. The newest comes last.
+    /// Applies the policy to the concurrent values of `key`. `siblings` has two or more differing
+    /// values that readers can see, with the newest last.
     pub(crate) fn decide(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> PolicyDecision {
-        // Records of collections merge by fixed rules, regardless of the policy.
+        // The records of Redis collections merge by fixed rules, regardless of the policy.
         let values = siblings.iter().map(|entry| entry.value.unwrap_or_default());
         if let Some(merged) = Subject::merge(key, values) {
             return match merged {
@@ -150,9 +153,9 @@ impl ConflictResolver {
         }
         #[deny(clippy::wildcard_enum_match_arm)]
         match &self.policy {
-            // `newest` chooses the newest sibling. Under the other policies, siblings exist only if
-            // they predate an alteration of the table, or were written concurrently on one side of
-            // a partition.
+            // The policy `newest` chooses the newest sibling. The other three policies normally
+            // leave no siblings. If there are some, because they predate an alteration of the table
+            // or were written concurrently on one side of a partition, the newest wins too.
             Policy::LastWriterWins | Policy::Newest | Policy::Ignore | Policy::LargerSideWins => {
                 PolicyDecision::Keep(siblings.len() - 1)
             }
@@ -216,15 +219,16 @@ impl ConflictResolver {
         }
     }
 
-    /// True if this node itself is expected to have the function. That applies to a Lua function on
-    /// a server, because every server receives its source. Other nodes can leave a conflict to a
-    /// peer that has the function.
+    /// Returns true if the conflict function must exist on this very node. That is so for a Lua
+    /// function on a node with an interpreter (a server), because every server receives the
+    /// function's source. In all other cases, a node that lacks the function can leave the conflict
+    /// to a peer that has it.
     pub(crate) fn needs_own_function(&self) -> bool {
         matches!(self.policy, Policy::Lua(_)) && self.functions.interpreter().is_some()
     }
 
-    /// True if a Lua function is missing. Its source is replicated in another table, and may still
-    /// arrive.
+    /// Returns true if the policy's Lua function is missing on this node. The function's source is
+    /// replicated in another table, so it may still arrive.
     pub(crate) fn awaits_function(&self) -> bool {
         matches!(self.policy, Policy::Lua(_)) && self.lacks_function()
     }
@@ -255,7 +259,9 @@ impl ConflictResolver {
         self.monitor.track(key, || self.functions.runner.call(what, Some(&self.table), run))
     }
 
-    /// True if a call for `key` would probably hang. Callers must then not start another one.
+    /// Returns true if a call of the conflict function for `key` would probably hang: an earlier
+    /// call for this key is stuck, or too many calls are stuck in total. Callers must then not
+    /// start another call.
     pub(crate) fn is_stuck(&self, key: &[u8]) -> bool {
         self.calls_application && self.monitor.is_stuck(key)
     }
@@ -295,7 +301,9 @@ impl ConflictResolver {
 
 impl SiblingView for ConflictResolver {
     fn view(&self, key: &[u8], siblings: &[EntryRef<'_>]) -> ViewResult {
-        // Never resolve resolutions again: two nodes whose resolvers disagree would loop for ever.
+        // If all siblings are themselves results of conflict resolutions, show the newest and do
+        // not call the policy. Otherwise two nodes whose resolvers disagree would resolve each
+        // other's results for ever.
         if siblings.iter().all(|entry| entry.meta.is_resolution) {
             return ViewResult::Sibling(siblings.len() - 1);
         }

@@ -45,12 +45,13 @@ pub(crate) async fn run(engine: Arc<Engine>, strict: Arc<Strict>) {
     }
 }
 
-/// Asks the table's leader for the part of the garbage collection that a node may not do by itself.
+/// Makes sure that the table's leader does the part of the garbage collection that only a leader
+/// may do.
 fn collect_on_leader(engine: &Arc<Engine>, strict: &Arc<Strict>, table: &RawTable) {
     match table.backend() {
         TableBackend::Raft => strict.request_garbage_collection(table),
-        // An `eventual` table has no leader until one is needed. `collect_leases` starts to gather
-        // the leader leases that a leader needs.
+        // An `eventual` table has no leader until one is needed. `collect_leases` starts the
+        // election.
         TableBackend::Merging => {
             let Ok(()) = engine
                 .command(|node, now| Ok::<_, Infallible>(node.collect_leases(now, table.id())));

@@ -155,7 +155,8 @@ fn tables_and_lags(
     (tables, lags)
 }
 
-/// A node that the status lists, with the failure detector's view of it.
+/// A node that the status lists: its entry in the membership, and what the failure detector says
+/// about it.
 type ListedNode = (NodeEntry, NodeLiveness);
 
 fn listed_nodes(engine: &Engine, node: &Node<RegistryHost>) -> Vec<ListedNode> {
@@ -192,7 +193,8 @@ fn freshness(engine: &Engine) -> tombolo_status::Freshness {
     engine.membership().freshness(engine.machine(), engine.links(), &engine.tables().synced())
 }
 
-/// Returns the cluster state `stuck` and its summary line, if a procedure hangs on this node.
+/// Returns the cluster state `stuck` and its summary line, if a procedure (a function that the
+/// application has registered to run on a table's leader) hangs on this node.
 fn stuck(engine: &Engine) -> Option<(ClusterState, String)> {
     let hanging = engine.procedures().oldest_hanging()?;
     let table = &hanging.table;
@@ -243,7 +245,8 @@ fn wrong_clocks(clocks: &[ClockStatus], me: &str) -> String {
     texts.collect()
 }
 
-/// Builds the status of each link from the core's view, its lag in ops, and its connections.
+/// Builds the status of each link. `views` has the node machine's view of the links, and `lags` has
+/// the number of this node's writes that each peer has not acknowledged.
 fn links(
     engine: &Engine,
     views: &[LinkView],
@@ -313,11 +316,12 @@ fn table_status(
     let missing: BTreeSet<_> = view.missing.iter().chain(&view.merging).collect();
     let pending_merges =
         view.blocked.iter().map(|merge| pending_merge(merge, names, &engine.me().name)).collect();
-    // Read the pause before locking the table. A pause holds the lock of the table's wait queue
-    // while it waits for the node's lock, and the node's lock comes before all table locks.
+    // Read whether the table is paused before locking the table, to avoid a deadlock. The code that
+    // pauses a table holds the lock of the pause queue while it waits for the node machine's lock,
+    // and the holder of the node machine's lock may wait for the table's lock.
     let paused = shared.access().pause_queue().status();
-    // If the table was just altered to a policy without a function, the flag stays set until the
-    // next check. So test the policy too.
+    // `is_function_missing` is only updated periodically. It may still be set after the table was
+    // altered to a policy without a function, so test the policy too.
     let missing_function = (shared.resolution_passes().is_function_missing()
         && shared.conflict_resolver().calls_application)
         .then(|| describe_missing_function(shared.name(), &view.config.policy));
@@ -363,7 +367,9 @@ fn table_status(
     }))
 }
 
-/// Returns how often the table has exceeded each of its budgets, omitting those never exceeded.
+/// A *budget* limits one kind of state, such as tombstones, that a table keeps for nodes that are
+/// down. Returns the table's count of overruns for each budget, by the budget's name. Budgets that
+/// were never exceeded are left out.
 fn exceeded_budgets<S: Store>(table: &Table<S>) -> BTreeMap<String, u64> {
     let overruns = table.overruns();
     let exceeded = Budget::ALL.into_iter().filter(|budget| overruns.of(*budget) > 0);
@@ -450,7 +456,8 @@ fn discovery_status(engine: &Engine, nodes: &[NodeStatus]) -> DiscoveryStatus {
     }
 }
 
-/// The other nodes, in the categories of the Erlang library CETS. The names are sorted.
+/// The other nodes, sorted into the categories that the Erlang library CETS uses in its status;
+/// each field explains one. The names in each list are sorted.
 #[derive(Default)]
 struct MembershipSummary {
     /// Linked nodes that have all of this node's tables, with the same configurations.
@@ -491,8 +498,8 @@ fn summarize_membership(
         let unknown: Vec<String> = refused.get(name).into_iter().flatten().cloned().collect();
         if missing.is_empty() && conflicts.is_empty() {
             summary.available.push(name.clone());
-            // A table whose merge with the peer is pending has not joined, even if no sync is
-            // missing.
+            // A peer does not count as `joined` while the merge of a table with it is blocked or
+            // waiting, even if the table needs no further sync.
             let synced = |table: &TableStatus| {
                 !table.missing.contains(name)
                     && table.pending_merges.iter().all(|merge| merge.peer != *name)
@@ -543,8 +550,8 @@ fn slowness(link: &Link) -> Option<String> {
     })
 }
 
-/// Lists the sites, each with its nodes and its lag behind this node. Empty if there is only one
-/// site.
+/// Lists the sites, each with its nodes and its lag: how far its most up-to-date node is behind
+/// this node's writes. Empty if there is only one site.
 fn site_statuses(engine: &Engine) -> Vec<SiteStatus> {
     let site_of = engine.membership().sites();
     let me = &engine.me().name;

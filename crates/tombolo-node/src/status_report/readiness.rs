@@ -35,7 +35,8 @@ pub(crate) async fn join_failed(engine: &Engine) -> String {
     loop {
         timer::sleep(JOIN_POLL_INTERVAL).await;
         let obstacles = engine.machine().lock().obstacles(crate::clock::monotonic());
-        // Keep waiting if the node's site will start serving from its snapshots after a timeout.
+        // A site that is cut off may start serving from its own snapshots after a timeout
+        // (`SiteRestart`). If that will happen here, keep waiting instead of failing.
         let will_restart =
             obstacles.iter().any(|it| matches!(it, UnreadyReason::SiteRestart { .. }));
         match obstacles.iter().filter_map(limit).min().filter(|_| !will_restart) {
@@ -67,8 +68,10 @@ pub(crate) fn missing(engine: &Engine, serves_strict_tables: bool) -> Vec<String
     if texts.is_empty() { required_tables(engine) } else { texts }
 }
 
-/// Lists the required tables that are not open yet. The node machine ignores tables that
-/// are created after the join, and the first nodes of a cluster join without any table.
+/// Returns a message for each table that was named with `Admin::require_table`, and is not open
+/// yet. The node machine's readiness does not cover these tables: it ignores tables that are
+/// created after the node has joined, and the first nodes of a cluster join before any table
+/// exists.
 fn required_tables(engine: &Engine) -> Vec<String> {
     engine.tables().unopened().iter().map(|name| format!("table {name} is not open yet")).collect()
 }
@@ -145,7 +148,8 @@ fn progress(engine: &Engine, id: TableId) -> Option<ProgressStatus> {
     engine.table(id)?.with_core(|table| status_report::progress(table, |_| String::new()))
 }
 
-/// Warns if the records that are still to come will not fit into the memory.
+/// Returns a warning to append to the progress of an initial sync, if the records that are still to
+/// come will not fit into the memory limit. Otherwise returns an empty string.
 fn out_of_memory_reason(engine: &Engine, progress: &ProgressStatus) -> String {
     match (engine.tables().expected_memory(progress), engine.tables().memory().limit()) {
         (Some(needed), Some(limit)) if needed > limit => format!(

@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 use tombolo_core::{Consistency, NodeState, some_of};
 use tombolo_status::{FailoverScope, Risk, Status};
 
-/// The profiles of this node and of all nodes that it has ever been linked with, by name.
+/// The [`NodeProfile`]s (settings such as the zone and the failover scope) of this node and of all
+/// nodes that it has ever been linked with, by name.
 type Profiles = BTreeMap<String, NodeProfile>;
 
 /// Prefix of the tables in which the server keeps its users, scripts and settings.
@@ -43,7 +44,9 @@ pub(crate) fn assess(status: &Status, profiles: &Profiles) -> Vec<Risk> {
     found.into_iter().flatten().collect()
 }
 
-/// Names the tables that [hide collections](RawTable::hides_collections).
+/// Returns a risk that names the tables with [unreadable collections](RawTable::hides_collections),
+/// if there are any. Such collections were written while another node altered the table to a
+/// configuration that does not support collections.
 pub(crate) fn hidden_collections(tables: &[RawTable]) -> Option<Risk> {
     let hiding = tables.iter().filter(|table| table.hides_collections());
     let names: Vec<String> = hiding.map(|table| table.name().to_owned()).collect();
@@ -130,8 +133,9 @@ fn two_voters(voters: &[Voter<'_>]) -> Option<Risk> {
 fn one_zone(voters: &[Voter<'_>], is_bootstrapped: bool) -> Option<Risk> {
     let all = voters.len();
     let count = |zone: &str| voters.iter().filter(|voter| voter.1 == Some(zone)).count();
-    // Once the Raft group has chosen its voters, a zone with half of them is a risk. Before that,
-    // the group may still choose well, so only a zone with all candidates is reported.
+    // `least` is the number of voters in one zone from which that zone is reported. Once the Raft
+    // group has chosen its voters, half of them is a risk. Before that, the group may still spread
+    // its voters well, so a zone is reported only if it has all the candidates.
     let least = if is_bootstrapped && all > 2 { all.div_ceil(2) } else { all.max(2) };
     let zone = voters.iter().filter_map(|voter| voter.1).find(|zone| count(zone) >= least)?;
     let danger = format!(

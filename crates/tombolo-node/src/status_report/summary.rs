@@ -31,7 +31,8 @@ pub(crate) fn cluster_state(
         let ago = seconds(node, now);
         format!("{name} has been down for {ago} s: {}", reason(node.evidence))
     });
-    // A table that lacks the memory for its sync is blocked, and not converging.
+    // A table that lacks the memory for its sync makes no progress. So it is reported as a blocked
+    // merge below, and not as `converging`.
     let lacks_memory = |table: &TableStatus| {
         table.pending_merges.iter().any(|merge| merge.missing_memory.is_some())
     };
@@ -96,7 +97,8 @@ pub(crate) fn strict_suffix(group: Option<&StrictStatus>) -> &'static str {
     }
 }
 
-/// Describes the missing links among the nodes that are up: between sides, and within each side.
+/// Describes the missing links among the nodes that are up. First come the sides of a partition
+/// that cannot reach each other, then the pairs of nodes within one side that have no direct link.
 fn missing_links(present: &[&NodeStatus]) -> Vec<String> {
     let up = present.iter().copied().filter(|node| node.state == NodeState::Up);
     let sides = sides(up.collect());

@@ -7,6 +7,9 @@
 //! Sizes are measured as *weight*: the bytes of an entry's command, plus one sector for its
 //! overhead.
 //!
+//! On disk, each batch is one *frame*, and the frames are appended to files called *segments*; see
+//! `files.rs`.
+//!
 //! Invariant: every entry is in memory, or has a location on disk, or both.
 
 use std::collections::BTreeMap;
@@ -17,12 +20,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{Entry, LogId, Vote};
 
-/// Frames begin at multiples of this size, so that no write touches a sector of an earlier one.
+/// The size of a disk sector. Each *frame* (one flushed batch of changes) begins at a multiple of
+/// this size, so that an interrupted write cannot damage a sector of an earlier frame.
 pub(super) const SECTOR: u64 = 512;
-/// Maximum weight of the cached entries. Entries that are not written yet may exceed it.
+/// Maximum size of the entries that are cached in memory, counted as the bytes of their commands
+/// plus one `SECTOR` each. Entries that are not written yet may exceed it.
 pub(super) const MAX_CACHE_WEIGHT: u64 = 4 << 20;
 
-/// Everything that the log stores besides entries. Each frame has a full copy.
+/// Everything that the log stores besides entries. Each batch that is written to disk has a full
+/// copy.
 #[derive(Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct LogMetadata {
     pub(super) vote: Option<Vote>,
@@ -45,7 +51,8 @@ pub(super) struct Batch {
     /// The index after the last entry of the log. Entries from here on were truncated.
     pub(super) end: u64,
     pub(super) entries: Vec<Entry>,
-    /// The oldest segment that is still needed, if any is.
+    /// The number of the oldest segment (file of the log) that still has an entry which is not
+    /// purged. Older segments can be deleted. `None` if no entry on disk is needed.
     pub(super) oldest: Option<u64>,
 }
 
@@ -85,9 +92,10 @@ struct EntrySlot {
 pub(super) struct LogContents {
     pub(super) metadata: LogMetadata,
     slots: BTreeMap<u64, EntrySlot>,
-    /// Weight of all entries.
+    /// The size of all entries, as *weight*: the bytes of their commands, plus one `SECTOR` each.
     pub(super) weight: u64,
-    /// Weight of the entries in memory, written or not.
+    /// The part of `weight` that belongs to entries in memory, whether or not they are also on
+    /// disk.
     ///
     /// Invariant: `cached <= weight`.
     pub(super) cached: u64,
@@ -148,8 +156,8 @@ impl LogContents {
         assert_eq!(self.weight == 0, self.slots.is_empty(), "every entry is counted once");
     }
 
-    /// Finds the first entries of `range`, up to a total weight of `limit`. Returns the first entry
-    /// even if it alone exceeds the limit.
+    /// Finds the first entries of `range`, up to a total size (weight) of `limit` bytes. Returns
+    /// the first entry even if it alone exceeds the limit.
     pub(super) fn find(&self, range: Range<u64>, limit: u64) -> Vec<EntrySource> {
         let mut found = Vec::new();
         let mut weight = 0;

@@ -1,4 +1,6 @@
-//! The files of the log: a *head*, and *segments* that contain one *frame* for each batch.
+//! The files of the log. The entries are in *segments*, files of a fixed size that are filled in
+//! order. A segment contains *frames*, and each frame is one batch of changes that was written and
+//! flushed together. The *head*, the file `log`, lists the segments.
 //!
 //! The format must tell two cases apart. A power cut may leave the last write incomplete. That
 //! *torn end* was never acknowledged, so the node drops it and starts normally. But if a flushed
@@ -34,11 +36,12 @@ const HEAD: &str = "log";
 const NEW_HEAD: &str = "log.new";
 const HEADER: usize = 24;
 const MIN_SEGMENT: u64 = 64 << 10;
-/// Maximum size of a segment, unless one frame is larger. Appends wait while a new segment is
-/// filled with zeros, so segments stay small.
+/// Maximum size of a *segment*, one file of the log, unless a single batch is larger. A new segment
+/// is first filled with zeros, and appends wait meanwhile, so segments are kept small.
 const MAX_SEGMENT: u64 = 4 << 20;
 
-/// The content of the file `log`, which lists the segments.
+/// The content of the *head*, the file `log`. It lists the *segments*, the files that contain the
+/// entries.
 #[derive(Serialize, Deserialize)]
 struct SegmentList {
     /// A random seed for the checksums of frame headers. Clients do not know the seed, so they
@@ -52,8 +55,9 @@ struct SegmentList {
 struct Segment {
     number: u64,
     size: u64,
-    /// The end of the flushed frames. The head on disk is not rewritten for each frame, so the last
-    /// segment may have more frames than it says.
+    /// The offset at which the flushed data in this segment ends. The file `log`, which stores this
+    /// value, is not rewritten for each flush. So on disk, the last segment may have more flushed
+    /// data than the stored value says.
     used: u64,
 }
 
@@ -104,7 +108,8 @@ impl LogFiles {
         let is_new = segment.used + len > segment.size;
         if is_new {
             let total: u64 = self.head.segments.iter().map(|segment| segment.size).sum();
-            // A large frame fills a segment of its own, and needs no zeros.
+            // A large frame gets a segment of exactly its own size, so no zeros have to be written
+            // behind it.
             let size = if len > MAX_SEGMENT / 2 { len } else { total.min(MAX_SEGMENT).max(len) };
             segment = Segment { number: segment.number + 1, size, used: 0 };
         }
@@ -138,7 +143,8 @@ impl LogFiles {
         Ok(locations)
     }
 
-    /// Deletes the segments before `oldest`. With `None`, deletes all but the last.
+    /// Deletes the segment files with numbers below `oldest`, whose entries have all been purged.
+    /// With `None`, deletes all segments but the last.
     pub(super) fn release(&mut self, oldest: Option<u64>) -> io::Result<()> {
         let oldest = oldest.unwrap_or(self.head.last().number);
         let is_listed = self.head.segments.iter().any(|segment| segment.number == oldest);
@@ -151,8 +157,9 @@ impl LogFiles {
         self.remove_unlisted()
     }
 
-    /// Atomically replaces the head. The head records the end of the flushed frames, so from now on
-    /// the loss of any of them is detected.
+    /// Atomically replaces the *head*, the file `log` that lists the segments. The head records how
+    /// far each segment has been flushed. So if any of that data is lost later, `open` reports
+    /// damage, and does not mistake it for an interrupted write.
     pub(super) fn write_head(&self) -> io::Result<()> {
         self.dir.on(HEAD, |path| {
             let mut bytes = postcard::to_io(&self.head, LOG.to_vec()).map_err(io::Error::other)?;
@@ -216,8 +223,8 @@ fn damaged(damage: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the file is damaged: {damage}"))
 }
 
-/// Writes an entire segment: `frame`, and then zeros. Later flushes then change neither the file's
-/// size nor its blocks, which makes them cheaper.
+/// Creates the file of a segment at its full size: `frame`, and then zeros. Later writes then
+/// change neither the file's size nor its allocated blocks, which makes their flushes cheaper.
 fn create_segment(dir: &LogDirectory, segment: Segment, frame: &[u8]) -> io::Result<Box<dyn File>> {
     static ZEROS: [u8; MIN_SEGMENT as usize] = [0; MIN_SEGMENT as usize];
     dir.on(&name(segment.number), |path| {
@@ -241,8 +248,9 @@ fn read_head(bytes: &[u8]) -> io::Result<SegmentList> {
     postcard::from_bytes(head).map_err(damaged)
 }
 
-/// Builds the header of a frame. Its checksum covers the salt, the segment and the offset, so it is
-/// valid only at this position of this log.
+/// Builds the header of a *frame*, one batch on disk. `checksum` is that of the frame's body. The
+/// header's own checksum also covers the log's `salt`, the segment number and the offset `at`, so
+/// the header is valid only at this position of this log.
 fn header(salt: u64, segment: u64, at: u64, len: u64, checksum: u64) -> [u8; HEADER] {
     let covered = [segment, at, len, checksum].map(u64::to_le_bytes);
     let own = xxh3_64_with_seed(covered.as_flattened(), salt);
@@ -250,8 +258,8 @@ fn header(salt: u64, segment: u64, at: u64, len: u64, checksum: u64) -> [u8; HEA
     words.as_flattened().try_into().expect("three words")
 }
 
-/// Returns a frame whose header is still zero, and the locations of the entries relative to the
-/// frame.
+/// Encodes a batch as a *frame*, the form in which it is written to disk. The frame's header is
+/// left as zeros. Also returns the location of each entry, relative to the start of the frame.
 fn encode(batch: &Batch) -> postcard::Result<(Vec<u8>, Vec<EntryLocation>)> {
     let mut frame = Vec::with_capacity(4096);
     frame.resize(HEADER, 0);
@@ -289,8 +297,9 @@ fn location(segment: u64, at: u64, entry: &[u8]) -> EntryLocation {
     EntryLocation { segment, at, len: entry.len() as u64, checksum: xxh3_64(entry) }
 }
 
-/// Applies the frames of a segment to `contents`, and returns the offset after the last valid one.
-/// Fails if a frame that was flushed is damaged.
+/// Reads the frames (written batches) in the `bytes` of one segment file, and applies them to
+/// `contents`. Returns the offset after the last valid frame. Fails if a frame that was flushed is
+/// damaged.
 fn replay(
     salt: u64,
     segment: Segment,

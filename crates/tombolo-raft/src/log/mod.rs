@@ -3,8 +3,8 @@
 //! Every write to a strict table waits for a flush of this log, so flushes are shared (group
 //! commit). An operation changes the [`contents`] in memory at once, and leaves a callback. A
 //! writer thread takes all changes since its last flush as one batch, appends the batch to the
-//! [`files`] as one frame, flushes it, and calls the callbacks. For example, 100 appends that
-//! arrive during one flush all go out with the next.
+//! [`files`] as one *frame* (a record with a checksum), flushes it, and calls the callbacks. For
+//! example, 100 appends that arrive during one flush all go out with the next.
 //!
 //! Invariant: a callback reports success only when its change and all earlier ones are on disk.
 //!
@@ -32,10 +32,12 @@ use tombolo_io::{current, task};
 use crate::timeouts::{DISK_HANG_TIMEOUT, IDLE_FRAME_DELAY};
 use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-/// Maximum weight of the entries that one limited read returns, unless a single entry has more. See
-/// [`contents`] for the term *weight*.
+/// Maximum size in bytes of the entries that `limited_get_log_entries` returns, unless a single
+/// entry is larger. The size is measured as *weight*: the bytes of the command, plus 512 for each
+/// entry.
 const MAX_READ_WEIGHT: u64 = 1 << 20;
-/// If the entries in memory reach this weight, an append first waits for a flush.
+/// If the entries in memory exceed this size in bytes, the disk is not keeping up, and an append
+/// first waits for a flush.
 const MAX_UNWRITTEN_WEIGHT: u64 = 1 << 30;
 
 /// A handle to a log. After an error of the disk, every operation fails.
@@ -46,7 +48,7 @@ struct LogHandle {
     shared: Arc<WriterShared>,
     /// `None` for a log in memory.
     dir: Option<LogDirectory>,
-    /// Cancelled when the thread has ended.
+    /// Cancelled when the writer thread has ended.
     stopped: CancellationToken,
 }
 
@@ -64,7 +66,8 @@ impl Log {
         Log::new(Some(dir), LogContents::default()).start(files)
     }
 
-    /// Opens a log. A last frame that a crash has left incomplete is dropped. Blocks.
+    /// Opens a log, blocking the thread. If a crash has left the last write incomplete, that write
+    /// is dropped.
     ///
     /// If a file is missing or damaged, the error names it, and no file is changed.
     pub(crate) fn open(dir: &Path) -> io::Result<Log> {
@@ -78,8 +81,8 @@ impl Log {
         Log::new(None, LogContents::default())
     }
 
-    /// Returns the size of the entries that are not purged. Each counts 512 bytes more than its
-    /// command, which is about the most that its frame adds on disk.
+    /// Returns the size in bytes of the entries that are not purged. Each entry counts as its
+    /// command plus 512 bytes, which is about the largest overhead that it can have on disk.
     pub(crate) fn bytes(&self) -> u64 {
         self.0.shared.state.lock().contents.weight
     }
@@ -163,8 +166,8 @@ impl Log {
             let dir = self.0.dir.clone().expect("only a log on disk has segments");
             let fetched = task::spawn_blocking(move || files::fetch(&dir, found)).await?;
             let Err(error) = fetched else { return fetched };
-            // A purge may have deleted the segment during the read. Look the entries up again, and
-            // fail only if they are still in that segment.
+            // A purge may have deleted the segment (one file of the log) during the read. Look the
+            // entries up again, and fail only if they are still in that segment.
             found = self.state()?.contents.find(range.clone(), limit);
             if found.iter().find_map(EntrySource::segment) == Some(segment) {
                 return Err(error);
@@ -268,9 +271,10 @@ struct WriterState {
     contents: LogContents,
     /// The callbacks of the changes that the next batch will contain.
     waiting: Vec<IOFlushed<TypeConfig>>,
-    /// True if a frame should be written even if no callback waits for it. Such a frame saves the
-    /// committed id. It also proves that the previous frame was complete, so damage to the previous
-    /// frame is not mistaken for a write that a crash has interrupted.
+    /// True if the writer thread should write a *frame* (one batch of changes) even if no callback
+    /// waits for it. Such a frame saves the id of the last committed entry. Its presence also
+    /// proves that the previous frame was written completely, so later damage to the previous frame
+    /// is not mistaken for a write that a crash has interrupted.
     is_frame_due: bool,
     /// The reason why every operation fails: the first error, or that the log is closed.
     ended: Option<io::Error>,

@@ -151,7 +151,8 @@ async fn until(condition: impl Fn() -> bool) {
 type Model = (LogMetadata, Vec<Entry>);
 type Flushed = Pin<Box<dyn Future<Output = io::Result<()>>>>;
 
-/// A drive on which one step fails. Later steps succeed, as they may on a real disk.
+/// A simulated drive on which one *step*, a change or a flush, fails. Later steps succeed, as they
+/// may on a real disk.
 #[derive(Clone, Default)]
 struct FaultyDisk {
     drive: Drive,
@@ -189,7 +190,8 @@ impl FaultyDisk {
 struct Run {
     log: Log,
     files: LogFiles,
-    /// The log after each operation, from the last one that was reported as durable.
+    /// The expected contents of the log after each operation of this run. After a crash, the log
+    /// must equal one of the states from index `durable` on.
     history: Vec<Model>,
     /// Operations that wait for a flush, with their positions in the history.
     pending: Vec<(usize, Flushed)>,
@@ -301,7 +303,8 @@ async fn simulate(seed: u64, noise: &Bytes) {
         assert!(possible.contains(&run.history[0]), "seed {seed}: something is lost or invented");
         match run.play(rng, noise).await {
             Ok(()) => assert!(disk.steps() < failing_step, "seed {seed}: error ignored"),
-            // One more step may blank the header of the frame that has failed.
+            // After the failed step, one more write is allowed: it erases the header of the frame
+            // that could not be flushed.
             Err(_) => assert!(disk.steps() - failing_step <= 1, "seed {seed}: retried"),
         }
         possible = run.history.split_off(run.durable);

@@ -9,9 +9,9 @@
 //! 4. Remove a learner that is gone.
 //!
 //! A node that shuts down cleanly calls [`Group::hand_over`] first. For example, voter n1 announces
-//! in its hello that it is leaving, and the leader gives its vote to the learner n4. If n1 is the
-//! leader, it then requests that another voter takes over, so clients need not wait for an election
-//! timeout.
+//! in its *hello*, the status message that nodes exchange, that it is leaving, and the leader gives
+//! its vote to the learner n4. If n1 is the leader, it then requests that another voter takes over,
+//! so clients need not wait for an election timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -63,8 +63,9 @@ impl Group {
         })
     }
 
-    /// Returns true if this node should stay a little longer, because a membership change that
-    /// needs it is under way or possible.
+    /// Returns true if this node should delay its shutdown for a change of the voters. That is the
+    /// case while a change is not committed yet, or while this node still votes and a learner could
+    /// take its vote. A node that has lost contact with the leader does not wait.
     fn awaits_successor(&self, replica: &Replica) -> bool {
         let metrics = replica.metrics();
         let members = metrics.membership_config;
@@ -107,7 +108,8 @@ impl Group {
 
 impl Manager {
     /// If this node is the leader and no change is under way, begins the next change of the
-    /// membership. A leader that is no longer a voter hands over instead.
+    /// membership. If nothing is left to change but the leader is no longer a voter, it transfers
+    /// the leadership to a voter.
     pub(super) fn change_members(&mut self, replica: &Arc<Replica>, metrics: &Metrics) {
         self.update_presence(metrics);
         if !self.leads(metrics) || self.changing.as_ref().is_some_and(|task| !task.is_finished()) {
@@ -132,16 +134,16 @@ impl Manager {
         }
     }
 
-    /// Returns the names of this node and of the linked nodes that are bound to the same group, by
-    /// member id.
+    /// Returns the names of this node and of the linked nodes that belong to the same Raft group,
+    /// by member id.
     fn linked_members(&self) -> BTreeMap<MemberId, &String> {
         let own =
             self.present.iter().filter(|(_, node)| node.cluster_id == self.node_state.cluster_id);
         own.map(|(name, node)| (node.member_id, name)).collect()
     }
 
-    /// Records since when each member has been present or absent, and drops the dismissals that
-    /// have ended.
+    /// Records whether each member is linked, and since when. Also drops the dismissals that have
+    /// ended. A *dismissal* is an operator's request to take away the vote of a node that is down.
     fn update_presence(&mut self, metrics: &Metrics) {
         let linked_members = self.linked_members();
         let members = &metrics.membership_config;
@@ -161,7 +163,8 @@ impl Manager {
         self.group.dismissed.lock().retain(is_absent_member);
     }
 
-    /// Returns the conditions of this node and of the linked nodes, by name.
+    /// Returns the [`NodeCondition`] of this node and of each linked node, by name. It says, for
+    /// example, whether the node wants to give up its vote.
     fn conditions(&self) -> BTreeMap<String, NodeCondition> {
         let own = (self.group.name.clone(), self.condition());
         let peers = self.group.network.peers.lock();

@@ -2,22 +2,26 @@
 //! do.
 //!
 //! [`Group::run`] calls `Manager::tick` every 100 ms, and sooner after an event. Each tick compares
-//! the state of this node with the hellos of its peers, and takes the next step:
+//! the state of this node with the *hellos* of its peers, the status messages that all nodes
+//! exchange, and takes the next step:
 //!
-//! 1. It returns to the node's files if their fault has ended.
-//! 2. It binds the node to the group of its peers, or [bootstraps](crate::bootstrap) one.
+//! 1. If the node runs from memory because of a disk fault, and the disk works again, it switches
+//!    back to the node's files.
+//! 2. It *binds* the node to the group of its peers, which means that it saves that group's id and
+//!    joins the group. If there is no group, it may [bootstrap](crate::bootstrap) one.
 //! 3. On the leader, it changes the [membership].
 //! 4. It takes a snapshot if one is due, and purges the log.
 //! 5. It sends this node's hello, and publishes the leader and the status to the host.
-//! 6. It recovers from a lost majority, if an operator has requested that, or if nothing can be
-//!    lost.
+//! 6. It *recovers* from a lost majority by making this node the only voter. It does so if an
+//!    operator has requested that, or if no write can be lost.
 //!
 //! # Disk faults
 //!
 //! A node whose disk fails must stop voting, but can still serve clients. For example, n2's disk is
-//! full, and a flush fails. The manager stops the replica, and starts another with a new member id
-//! and a log in memory. The leader adds that as a learner, and sends it a snapshot. Once the disk
-//! accepts writes again, the manager returns to the old files and the old member id.
+//! full, and a flush fails. The manager stops the *replica*, the running instance of `openraft`,
+//! and starts another with a new member id and a log in memory. The leader adds the new member as a
+//! learner, and sends it a snapshot. Once the disk accepts writes again, the manager returns to the
+//! old files and the old member id.
 //!
 //! Invariant: at most one replica runs at a time, and `node_state` has its member id.
 //! `node_state.can_vote` is true only if that replica's log is on disk.
@@ -60,19 +64,22 @@ struct Manager {
     directory: Option<Arc<Directory>>,
     node_state: NodeState,
     fault: Option<Fault>,
-    /// A member id whose files could not be created. It has never voted, so it is safe to use
-    /// again. Reusing it matters because the cluster id may name it as an initial voter.
+    /// A Raft member id whose files could not be created, for example because the disk was full.
+    /// This member has never voted, so the id is safe to use again when the disk works. Reusing it
+    /// matters because the group's `ClusterId` may list it as an initial voter.
     unused_member_id: Option<MemberId>,
-    /// When this node last returned to its files after a fault, and how long it had waited before
-    /// that.
+    /// When this node last switched from a log in memory back to its files after a disk fault, and
+    /// how long it had waited before that switch. If the fault soon comes back, the next wait is
+    /// longer.
     last_file_retry: Option<(Instant, Duration)>,
     cluster_view: ClusterView,
-    /// The states of this node and of the linked nodes that have sent a hello.
+    /// The states of this node and of the linked nodes that have sent their status message (a
+    /// *hello*), by node name.
     present: LinkedNodes,
-    /// The time of the latest new link, and the number of that link.
+    /// When this node last got a new link to a peer, and the number of that link.
     linked: (Instant, u64),
-    /// The last hello that was sent, the links that have got it, and the last time at which a hello
-    /// went to all peers.
+    /// The last status message (*hello*) that this node sent; the links that got it, as link
+    /// numbers by peer name; and the last time at which a hello went to all peers.
     last_hello: (Hello, BTreeMap<String, u64>, Instant),
     /// For each member: whether it is linked, and since when that has been so.
     presence: BTreeMap<MemberId, (bool, Instant)>,
@@ -127,8 +134,9 @@ impl Manager {
         }
     }
 
-    /// Updates the view of the cluster from the host's links and the peers' hellos, and this node's
-    /// part in a bootstrap.
+    /// Refreshes `cluster_view` from the host, and `present` from the peers' latest status
+    /// messages. Also updates the bootstrap fields of this node's state: whether it wants a new
+    /// group, and which node should start it.
     fn refresh_peers(&mut self) {
         let network = &self.group.network;
         self.cluster_view = network.host.cluster_view();
@@ -153,8 +161,9 @@ impl Manager {
         self.present.insert(self.group.name.clone(), self.node_state.clone());
     }
 
-    /// Returns true while a recent link has not delivered its hello yet. That peer may belong to an
-    /// existing group, so a bootstrap waits for it.
+    /// Returns true while a newly linked peer has not sent its first status message (*hello*). That
+    /// peer may belong to an existing group, so a bootstrap waits for it, for at most
+    /// `HELLO_TIMEOUT`.
     fn awaits_hellos(&self) -> bool {
         let peers = self.group.network.peers.lock();
         self.linked.0.elapsed() < HELLO_TIMEOUT
@@ -299,8 +308,9 @@ impl Manager {
         }
     }
 
-    /// Binds this node to the group of a peer, restarts the replica after a fault, or bootstraps a
-    /// new group. Fails if another node has the same member id.
+    /// Makes sure that this node runs in a Raft group. It joins the group of a peer, restarts its
+    /// Raft instance after a fault, or bootstraps a new group if one is wanted. Fails if another
+    /// node has the same member id, which means that it runs with a copy of this node's files.
     async fn bind_or_bootstrap(&mut self) -> io::Result<()> {
         let member_id = self.node_state.member_id;
         if self.present.values().filter(|node| node.member_id == member_id).count() > 1 {
@@ -329,7 +339,8 @@ impl Manager {
         Ok(())
     }
 
-    /// Writes the first entry of a new group, once a majority is bound to it.
+    /// Writes the first log entry of a new group, once a majority of the nodes has saved the
+    /// group's id. Only an initial voter does this.
     async fn initialize_group(&self, replica: &Replica, metrics: &Metrics) {
         let Some(cluster_id) = &self.node_state.cluster_id else { return };
         if metrics.last_log_index.is_none()
@@ -396,8 +407,8 @@ impl Manager {
             "a node has a cluster id before its replica starts"
         );
         assert!(self.group.replica().is_none(), "a node has one replica at a time");
-        // From now on this member id has files, and may vote. So it must never be reused with new,
-        // empty files.
+        // From now on this member id has files, and may vote. It must never be reused with new,
+        // empty files, because it would then have forgotten its votes.
         self.unused_member_id.take_if(|_| self.directory.is_some());
         self.set_stage(Stage::Loading);
         let replica =
@@ -424,9 +435,9 @@ impl Manager {
         }
     }
 
-    /// If `step` has failed, stops the replica, and takes a new member id. The next tick starts a
-    /// learner with its log in memory. The files stay as they are, and are used again once that is
-    /// possible.
+    /// If `step` has failed, stops this node's Raft instance, and chooses a new member id. The next
+    /// tick starts a learner under that id, with its log in memory. The files stay as they are, and
+    /// are used again once the disk works.
     async fn handle_fault(&mut self, step: io::Result<()>) {
         let Err(error) = step else { return };
         self.group.need();
@@ -435,8 +446,8 @@ impl Manager {
             Some(directory) => {
                 let alarm = status::fault(&directory.path, &error.to_string());
                 tracing::error!("{alarm}");
-                // Each return to the files costs a copy of the tables, so back off if the fault
-                // keeps coming back.
+                // Each switch between memory and the files reloads all strict tables, so wait
+                // longer if the fault keeps coming back.
                 let relapse =
                     self.last_file_retry.filter(|(at, _)| at.elapsed() < MAX_DISK_RETRY_INTERVAL);
                 let pause = relapse.map_or(DISK_RETRY_INTERVAL, |(_, pause)| {
@@ -467,7 +478,8 @@ impl Manager {
         self.node_state.has_fault = self.fault.is_some();
     }
 
-    /// Returns from the log in memory to the files, if their fault has ended.
+    /// If this node runs with a log in memory because of a disk fault, and the fault has ended,
+    /// restarts its Raft instance from the files.
     async fn retry_files(&mut self) -> io::Result<()> {
         let has_ended = |it: &mut Fault| it.check.as_ref().is_some_and(JoinHandle::is_finished);
         let Some(Fault { directory, pause, .. }) = self.fault.take_if(has_ended) else {
@@ -492,8 +504,9 @@ impl Manager {
         Ok(())
     }
 
-    /// Binds this node to a group, and starts a replica with an empty log. A node that was bound to
-    /// another cluster id gets a new member id.
+    /// *Binds* this node to the group `cluster_id`: saves that id, if the node has a data
+    /// directory, and starts a Raft instance with an empty log. A node that belonged to another
+    /// cluster id before gets a new member id.
     async fn bind(&mut self, cluster_id: ClusterId) -> io::Result<()> {
         self.stop_replica().await;
         if self.node_state.cluster_id.replace(cluster_id.clone()).is_some() {
@@ -511,8 +524,9 @@ impl Manager {
         self.start_replica().await
     }
 
-    /// Checks that a recovery on this node is necessary, and that no linked node has a longer log.
-    /// Otherwise returns the reason against it.
+    /// Checks that this node may *recover* the group, that is, make itself the only voter. The
+    /// group must really lack a majority, and no linked node may have a longer log. Otherwise
+    /// returns the reason for the refusal.
     fn may_recover(&self, metrics: Option<&Metrics>) -> Result<(), String> {
         if let Some(leader) = &*self.group.leader.borrow() {
             return Err(format!(
@@ -520,7 +534,7 @@ impl Manager {
                 leader.name
             ));
         }
-        // Use the host's current links. The hello of a peer that has just ended stays in `peers`
+        // Ask the host for the current links. `peers` still lists a peer whose link has just ended,
         // until the next tick.
         let links = self.group.network.host.cluster_view().links;
         let peers = self.group.network.peers.lock();
@@ -562,7 +576,8 @@ impl Manager {
         Ok(())
     }
 
-    /// Returns true if an automatic recovery is safe.
+    /// Returns true if this node can make itself the only voter (a *recovery*) without losing a
+    /// write, so that no operator needs to be asked.
     ///
     /// With two voters, every committed entry is on both. If the other voter comes back with an
     /// empty disk, the group has no majority, but this node still has all writes. A recovery then
@@ -592,15 +607,17 @@ impl Manager {
             && voters.contains(&self.node_state.member_id)
             && voters.iter().any(is_lost)
             && self.may_recover(Some(metrics)).is_ok()
-            // The lost voter may have changed the membership to three voters or to one, with a
-            // single entry that this node lacks. Rule that out: no learner may have a longer log
-            // than this node, and this node must not be retired.
+            // The voter that lost its disk may have changed the membership to three voters or to
+            // one, with a single entry that this node lacks. Rule out both. If a learner was
+            // promoted, it would have a longer log than this node. If this node was demoted, its
+            // log would have an entry that retires it, which means that an operator has removed it.
             && membership.non_write_voter_ids().all(is_not_ahead)
             && !replica.may_be_retired(&*self.group.network.host).await?)
     }
 
-    /// Makes this node the only voter, with the state at the end of its log. It gets a new member
-    /// id, and a cluster id with one more recovery, which the other nodes then adopt.
+    /// Recovers from a lost majority: makes this node the only voter, with the state at the end of
+    /// its log. The node gets a new member id, and increments `recoveries` in the cluster id. The
+    /// other nodes see the higher count, and join the recovered group.
     async fn recover(&mut self) -> io::Result<()> {
         let replica = self.take_replica().expect("the node has entries");
         let directory = self.directory.clone().expect("the node can vote");
@@ -647,7 +664,7 @@ async fn read(directory: Arc<Directory>) -> io::Result<()> {
 
 // ---- Publishing this node's state to its host and its peers -------------------------------------
 
-/// The current leader, with the facts from its hello.
+/// The current leader, with the members and the log index that it reports in its status message.
 struct KnownLeader {
     leader: Leader,
     members: Vec<MemberStatus>,
@@ -657,7 +674,8 @@ struct KnownLeader {
 }
 
 impl Manager {
-    /// Returns the leader that has a majority: this node, or a peer with a recent hello.
+    /// Returns the leader, if it is known to have a majority. That is either this node, or a peer
+    /// whose recent status message (*hello*) says that it leads.
     fn leader(&self, metrics: &Metrics) -> Option<KnownLeader> {
         if self.leads(metrics) {
             let tenure = Some([metrics.current_term ^ metrics.id, self.linked.1]);
@@ -720,8 +738,8 @@ impl Manager {
         self.group.network.is_muted.store(hangs && is_replaceable(), Relaxed);
     }
 
-    /// Sends this node's hello to its peers, and updates the status and the leader for the host.
-    /// `last` is the last entry of this node's log.
+    /// Sends this node's status message (*hello*) to its peers, and updates the status and the
+    /// leader that the host reads. `last` is the last entry of this node's log.
     fn publish(&mut self, running: Option<(&Replica, &Metrics)>, last: Option<LogId>) {
         let metrics = running.map(|(_, metrics)| metrics);
         let hangs = running.is_some_and(|(replica, _)| replica.log.hangs());
@@ -822,7 +840,8 @@ impl Manager {
         }
     }
 
-    /// Sends the hello to all peers if it has changed, and otherwise only over new links.
+    /// Sends this node's status message to all peers if it has changed. Otherwise sends it only to
+    /// newly linked peers, except that a leader repeats it to all once in each `TICK`.
     fn send_hello(&mut self, hello: Hello) {
         let (before, links, at) = &self.last_hello;
         // A leader's indexes and lags change all the time, so they do not count as a change of the
