@@ -476,7 +476,7 @@ impl Store for BTreeStore {
 
 /// The key of a record, both encoded and split into its parts.
 ///
-/// Invariant: it equals the result of [`Store::locate`](crate::Store::locate) for `encoded`.
+/// Invariant: it equals the result of [`Store::locate`] for `encoded`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RecordKey<'a> {
     /// The form that ops, syncs and fingerprints use.

@@ -1135,7 +1135,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Returns the siblings of `record`, if only the table's conflict function can choose among
-    /// them. See [`Records::conflict`](crate::Records::conflict).
+    /// them. See [`Records::conflict`].
     #[inline]
     pub(crate) fn conflict(&self, record: &[u8]) -> Option<Vec<Entry>> {
         self.start.rules.has_function.then(|| self.records.conflict(record, self.start.now))?

@@ -342,7 +342,7 @@ pub struct Account {
     loan: Option<Loan>,
 }
 
-/// The state of an [`Account`](crate::memory::Account).
+/// The state of an [`Account`].
 struct AccountState {
     number: u64,
     bytes: AtomicUsize,

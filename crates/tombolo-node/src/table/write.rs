@@ -326,7 +326,7 @@ impl RawTable {
     /// the receipt of the last write, if there was one, and the result of `run`.
     ///
     /// No other write comes between the transaction's reads and writes. Readers on every node see
-    /// all of its changes or none, with the exceptions that [`RawBatch`](crate::RawBatch) lists. In
+    /// all of its changes or none, with the exceptions that [`RawBatch`] lists. In
     /// a bag, where a key has several values, the transaction sees each key as a Redis set of them.
     ///
     /// `run` blocks every other writer of the table, and must use the table only through the

@@ -1,6 +1,6 @@
 //! Chooses how a connection is authenticated and encrypted: by a shared secret, or by certificates.
 //!
-//! With a secret, the [handshake](crate::transport::handshake) proves that both nodes know it, and
+//! With a secret, the [handshake] proves that both nodes know it, and
 //! exchanges the keys of a [Noise](crate::transport::noise) cipher. With certificates, the same
 //! handshake runs inside mutual TLS, as if the nodes had no secret.
 //!

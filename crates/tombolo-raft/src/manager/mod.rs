@@ -8,7 +8,7 @@
 //! 1. If the node runs from memory because of a disk fault, and the disk works again, it switches
 //!    back to the node's files.
 //! 2. It *binds* the node to the group of its peers, which means that it saves that group's id and
-//!    joins the group. If there is no group, it may [bootstrap](crate::bootstrap) one.
+//!    joins the group. If there is no group, it may [bootstrap] one.
 //! 3. On the leader, it changes the [membership].
 //! 4. It takes a snapshot if one is due, and purges the log.
 //! 5. It sends this node's hello, and publishes the leader and the status to the host.

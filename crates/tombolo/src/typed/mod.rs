@@ -89,7 +89,7 @@ use tombolo_status::Conflict;
 /// Keep an alias as long as any record has the old field name.
 ///
 /// If an old version rewrites a value, it drops the fields that it does not know. Reading a value
-/// that does not fit the type returns a [`DecodeError`](crate::DecodeError) with its key, never a
+/// that does not fit the type returns a [`DecodeError`] with its key, never a
 /// wrong value. Such a value stays in the table, and [`Table::take`], [`Table::update`] and
 /// transactions that read it fail.
 pub struct Table<K, V, S = ()> {
@@ -200,7 +200,7 @@ impl<K, V> Table<K, V> {
     }
 
     /// Waits for acknowledgements of an earlier write. Use [`Write::ack`] on the result to choose
-    /// the nodes to wait for. You get the receipt from the write's [`Acked`](crate::Acked), or from
+    /// the nodes to wait for. You get the receipt from the write's [`Acked`], or from
     /// its [`WriteError::Timeout`].
     ///
     /// # Errors

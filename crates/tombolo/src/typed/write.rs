@@ -32,7 +32,7 @@ where
     ///
     /// # Errors
     ///
-    /// [`WriteError`](crate::WriteError). Its variants say whether the write was applied.
+    /// [`WriteError`]. Its variants say whether the write was applied.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -40,7 +40,7 @@
 //!
 //! Skipping is not remembered. Once C replies again, the leader waits for the lease of C and syncs
 //! with C, as with any peer. The guarantee that a request is executed at most once does not depend
-//! on these conditions: see [`requests`](crate::node::leadership::requests).
+//! on these conditions: see [`requests`].
 
 pub(crate) mod election;
 pub(crate) mod merging;
