@@ -237,7 +237,11 @@ impl ClusterClock {
                 .refusals
                 .values()
                 .filter(|(_, at)| monotonic.since(*at) < CLOCK_REFUSAL_VALIDITY);
-            clocks.extend(fresh.map(|(ahead, _)| ahead));
+            // A stored refusal must not confirm this node's own clock. The clock may have jumped
+            // since, and happen to match a process that was wrong and is gone. If that process
+            // still runs, its next refusal corrects the time (see `ClusterClock::refused`).
+            let differs = |ahead: &i64| ahead.abs_diff(self.own) > self.max_drift;
+            clocks.extend(fresh.map(|(ahead, _)| *ahead).filter(differs));
         }
         clocks.sort_unstable();
         // The clocks are sorted, so those that agree with a clock follow it directly.
@@ -428,6 +432,16 @@ mod tests {
             bench.clock.count_refusal(address, HOUR as i64, bench.monotonic);
         }
         assert_eq!(bench.ahead(), 0);
+    }
+
+    #[test]
+    fn an_old_refusal_does_not_confirm_a_later_jump_of_the_own_clock() {
+        let mut bench = TestClocks::new(1);
+        bench.peers.keys().for_each(|peer| bench.clock.unlinked(*peer));
+        bench.clock.count_refusal("a:1", HOUR as i64, bench.monotonic);
+        bench.clock.tick(bench.monotonic, bench.monotonic.plus(HOUR));
+        assert_eq!(bench.ahead(), 0);
+        assert!(bench.clock.refused(HOUR as i64), "a new refusal counts");
     }
 
     #[test]

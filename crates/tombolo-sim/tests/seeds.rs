@@ -405,3 +405,10 @@ fn a_late_grant_from_a_sync_waits_for_the_records_of_its_lease() {
 fn a_reset_beside_a_later_increment_is_no_garbage() {
     passes(17_040_972);
 }
+
+/// A process with a wrong clock refuses a node, and ends. Later the clock of that node jumps by
+/// about as much.
+#[test]
+fn two_clocks_that_are_wrong_one_after_the_other_form_no_majority() {
+    passes(23_002_567);
+}
