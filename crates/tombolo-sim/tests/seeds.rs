@@ -412,3 +412,9 @@ fn a_reset_beside_a_later_increment_is_no_garbage() {
 fn two_clocks_that_are_wrong_one_after_the_other_form_no_majority() {
     passes(23_002_567);
 }
+
+/// A node repeats the TTL record of another node's update, and then evicts the key.
+#[test]
+fn an_eviction_ends_a_ttl_update_that_it_has_seen_as_a_repetition() {
+    passes(23_045_056);
+}

@@ -52,9 +52,19 @@ impl World {
 
     /// Forgets the TTL updates that the eviction `dots` has deleted. The evicting node had seen
     /// these updates, and only a concurrent update has to bring the key back.
+    ///
+    /// A node sometimes writes a TTL record again without a change (rule "Expired collections").
+    /// Deleting such a repetition also ends the update that it has replaced.
     pub(super) fn end_evicted_ttl_updates(&mut self, dots: &[Dot]) {
-        let replaced = dots.iter().flat_map(|dot| &self.op(*dot).replaces);
-        let ended: BTreeSet<Dot> = replaced.copied().collect();
+        let mut deleted: Vec<Dot> =
+            dots.iter().flat_map(|dot| &self.op(*dot).replaces).copied().collect();
+        let mut ended = BTreeSet::new();
+        while let Some(dot) = deleted.pop() {
+            let op = self.op(dot);
+            if ended.insert(dot) && ttl_record_in(op).is_some() {
+                deleted.extend(op.replaces.iter().filter(|old| self.op(**old).value == op.value));
+            }
+        }
         self.clients.ttl_updates.retain(|ttl_update| !ended.contains(&ttl_update.dot));
     }
 
