@@ -10,17 +10,19 @@
 //! The table is *consistent* while `seen` covers the mark, and is *catching up* otherwise. If the
 //! missing writes are lost for good, the mark is dropped.
 //!
-//! # The dependencies of a leader's ops
+//! # The dependencies of ops
 //!
 //! Ops are applied in the order of their origin, but a leader's writes also depend on other
 //! origins. Suppose that B takes over from leader A, and overwrites what A.8 wrote. Node C must not
-//! apply B's op before A.8. So B's first op names A.8 in its field `after`. [`LeaderDependencies`]
-//! decides which dots an op has to name.
+//! apply B's op before A.8. So B's first op names A.8 in its field `after`. In the same way, an op
+//! that frees garbage depends on the writes that the garbage has hidden. [`Dependencies`] decides
+//! which dots an op has to name.
 
 use crate::causality::{Dot, Origins, VersionVector};
 use crate::id::Incarnation;
 use crate::time::Millis;
 use alloc::vec::Vec;
+use core::mem;
 
 /// The highest writes of each origin whose effects may be in the stored records, although `seen`
 /// did not cover them when they arrived. Until `seen` reaches this mark, the table is *catching
@@ -72,21 +74,23 @@ impl HighWaterMark {
     }
 }
 
-/// Tracks which writes of other origins a leader's next op must name as its dependencies, so that
-/// followers apply those writes first. For example, if B takes over from leader A, B's first op
+/// Tracks which writes of other origins the next op must name as its dependencies, so that
+/// peers apply those writes first. For example, if B takes over from leader A, B's first op
 /// names A's last write. An op names only the writes that no earlier op of this process has named.
 #[derive(Default, Debug)]
-pub(super) struct LeaderDependencies {
+pub(super) struct Dependencies {
     leads: bool,
-    /// True if the next op must name dependencies: the components of `seen` that are higher than in
-    /// `named`, which is `seen` as of the last op with dependencies.
+    /// True if the next op depends on all of `seen`.
     is_due: bool,
+    /// Further writes that the next op depends on.
+    required: VersionVector,
+    /// The writes that earlier ops have named.
     named: VersionVector,
     /// The dependencies of the last op.
     after: Vec<Dot>,
 }
 
-impl LeaderDependencies {
+impl Dependencies {
     /// Records whether this process leads. The first op of a new leader depends on the writes of
     /// the previous one.
     pub(super) fn set_leads(&mut self, leads: bool) {
@@ -101,23 +105,32 @@ impl LeaderDependencies {
         self.is_due = self.leads;
     }
 
+    /// Lets the next op depend on `writes`, whether or not this process leads.
+    pub(super) fn require(&mut self, writes: &VersionVector) {
+        self.required.join(writes);
+    }
+
     /// Computes the dependencies of the next op of the process `me`.
     #[inline]
     pub(super) fn on_write(&mut self, me: Incarnation, origins: &Origins) {
         self.after.clear();
-        if self.is_due {
+        if self.is_due || !self.required.is_empty() {
             self.name_new_writes(me, origins);
         }
     }
 
     #[cold]
     fn name_new_writes(&mut self, me: Incarnation, origins: &Origins) {
-        self.is_due = false;
-        let seen = origins.seen_vector();
-        let news = seen.beyond(&self.named);
+        let required = mem::take(&mut self.required);
+        let writes = if mem::take(&mut self.is_due) {
+            origins.seen_vector()
+        } else {
+            required.iter().map(|(origin, seq)| (origin, seq.min(origins.seen(origin)))).collect()
+        };
+        let news = writes.beyond(&self.named);
         let others = news.iter().filter(|(origin, _)| *origin != me);
         self.after.extend(others.map(|(origin, seq)| Dot { origin, seq }));
-        self.named = seen;
+        self.named.join(&news);
     }
 
     #[inline]

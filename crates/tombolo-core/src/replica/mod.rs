@@ -61,7 +61,7 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::vec;
 use alloc::vec::Vec;
-use catch_up::{HighWaterMark, LeaderDependencies};
+use catch_up::{Dependencies, HighWaterMark};
 use delta::RemovedVersion;
 use expiry::{Deferral, EarliestExpiry};
 use last_writer_wins::{Precedence, Tombstones};
@@ -93,7 +93,7 @@ pub struct Replica<S> {
     /// True if the config has `owner_down=hide`.
     allows_leases: bool,
     high_water_mark: HighWaterMark,
-    dependencies: LeaderDependencies,
+    dependencies: Dependencies,
     /// The current cluster time (the time on which most nodes agree), as a caller last passed it
     /// in. The replica has no clock of its own for expiry.
     time: Millis,
@@ -146,7 +146,7 @@ impl<S: Store> Replica<S> {
             is_bag: config.kind == Kind::Bag,
             allows_leases: config.owner_down == OwnerDown::Hide,
             high_water_mark: HighWaterMark::default(),
-            dependencies: LeaderDependencies::default(),
+            dependencies: Dependencies::default(),
             time: Millis(0),
             deferral: None,
             keys: 0,

@@ -19,7 +19,7 @@
 use super::last_writer_wins::Precedence;
 use super::pending::{Edit, NeedsStaging};
 use super::{Replica, delta};
-use crate::causality::Dot;
+use crate::causality::{Dot, VersionVector};
 use crate::entry::{Change, EntryRef, WriteMeta};
 use crate::id::Incarnation;
 use crate::message::OpRef;
@@ -437,6 +437,11 @@ impl<S: Store> Replica<S> {
     /// (rule "Requests to the leader").
     pub fn note_unrelayed(&mut self) {
         self.dependencies.on_claim();
+    }
+
+    /// Lets this node's next op depend on `writes`, as far as `seen` covers them.
+    pub fn depend_on(&mut self, writes: &VersionVector) {
+        self.dependencies.require(writes);
     }
 
     /// Returns the dot of the next local write.

@@ -374,6 +374,12 @@ impl<S: Store> Table<S> {
         self.last_written()
     }
 
+    /// Lets this node's next op depend on `writes`, as far as `seen` covers them. A peer that lacks
+    /// one of them requests a sync, and the op waits for that sync (rule "Catching up").
+    pub fn depend_on(&mut self, writes: &VersionVector) {
+        self.content.replica_mut().depend_on(writes);
+    }
+
     /// A cheap test: returns false if [`Table::may_overtake`] is false for every write.
     #[inline]
     pub fn may_overtake_any(&self) -> bool {

@@ -419,6 +419,17 @@ impl<'k> ClusterView<'k> {
         }
     }
 
+    /// Returns the writes that a node must have before it frees the garbage that this step frees.
+    /// `None` if no node is absent, because the step has then waited for all nodes.
+    ///
+    /// For example, node A has confirmed nothing for a minute, so node B no longer keeps a reset
+    /// for A. But A may still get B's ops, and lack increments that the reset cancels. So B's op
+    /// depends on the returned writes. The recipients have them already, and never wait.
+    pub(crate) fn dependencies(&self) -> Option<VersionVector> {
+        let writes = self.delivered.as_ref().map_or(&*self.seen, |it| &it.writes);
+        self.absence.is_some().then(|| writes.clone())
+    }
+
     /// Returns true if elements may still arrive for the TTL record `record`. The record may have
     /// overtaken its elements on the network. Or it may have extended the TTL of reclaimed
     /// elements, which a sync is about to restore (rule "Expired collections").

@@ -345,6 +345,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let Ok(losers) = collector.step(&mut transaction, &cluster, is_protected) else {
             return false;
         };
+        if let Some(writes) = cluster.dependencies().filter(|_| transaction.written() > 0) {
+            self.table.depend_on(&writes);
+        }
         self.table.note_overrun(Budget::Garbage, collector.take_freed_early());
         let done = self.commit(transaction.finish(), Order::Table);
         debug_assert!(done.is_ok(), "garbage collection needs no memory, and the node may write");

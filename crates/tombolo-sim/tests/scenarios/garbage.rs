@@ -516,6 +516,26 @@ fn garbage_does_not_wait_for_ever_for_a_node_that_lags_behind() {
     among_three_sites(0, story);
 }
 
+/// Node 1 stops waiting for node 0, which gets neither the writes of node 2 nor a sync. Node 0 must
+/// not free the garbage too, and then claim to be up to date.
+#[test]
+fn a_node_that_frees_garbage_before_the_writes_that_it_hides_is_catching_up() {
+    for writes in [
+        "send 2 INCRBY k0 1 \n send 2 INCRBY k0 2 \n drain \n send 1 DEL k0",
+        "send 2 SADD k0 m \n send 2 SREM k0 m \n drain
+         send 1 SADD k0 a ; PEXPIREAT k0 +20 \n send 1 SREM k0 a",
+    ] {
+        let story = format!(
+            "send 1 SET k2 a \n wait 100  # a leader's first op depends on all that it has seen
+             delay 2 0 ops 2500 \n delay 2 0 messages 2500 \n delay 0 1 messages 2500
+             delay 1 2 ops 2500 \n delay 2 1 messages 2500  # so only node 1 frees garbage
+             {writes} \n wait 100 \n caught-up 0
+             wait 1500 \n {PRESSURE} \n wait 300 \n records 1 2 \n catching-up 0"
+        );
+        among_three_sites(0, &story);
+    }
+}
+
 #[test]
 fn garbage_does_not_wait_for_late_writes_to_a_node_without_a_link() {
     let story = "crash 0 \n send 1 SET k2 a ; DEL k2 \n wait 200
