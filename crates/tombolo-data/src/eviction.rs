@@ -29,7 +29,7 @@
 //! A collection is not evicted while a sync has brought only a part of it, because the rest would
 //! stay behind. All other keys of a sync can be evicted as soon as they have arrived.
 
-use crate::encoding::{Subkey, TtlRecord};
+use crate::encoding::{Bytes, Subkey, TtlRecord};
 use crate::error::TransactionError;
 use crate::records::{Collection, CollectionRecord, LfuCounter, Records, SAMPLE_SLOTS, SampledKey};
 use crate::timeouts::{KEYS_PER_PAUSE_MS, LFU_HALF_LIFE_MS, MIN_EVICTION_PAUSE_MS};
@@ -184,7 +184,7 @@ impl Evictor {
         let mut keys = 0;
         tables(&mut |_, _, records| keys += records.keys() as u64);
         let width = (SAMPLE_SLOTS * SAMPLE_KEYS as u64 / keys.max(1)).max(1);
-        let mut found = Vec::new();
+        let mut found = Vec::with_capacity(if keys > 0 { SAMPLE_KEYS } else { 0 });
         let mut left = if keys > 0 { SAMPLE_SLOTS } else { 0 };
         for taken in 0..MAX_SAMPLES {
             if left == 0
@@ -202,11 +202,12 @@ impl Evictor {
                     let Some(rank) = rank(policy, &sampled).filter(is_complete) else { return };
                     let SampledKey { key, usage, bytes, expires, .. } = sampled;
                     let victim = Victim {
-                        key: key.into(),
+                        key: Bytes::copied(key),
                         usage: age(usage),
                         expires: expires.is_some(),
                         bytes,
                     };
+                    let rank = (rank, xxh3_64(key));
                     found.push(Candidate { table, policy, rank, victim });
                 });
             });
@@ -269,8 +270,9 @@ struct Candidate {
     /// The other table that contains the key, or `None` for the table that is being written.
     table: Option<TableId>,
     policy: Evict,
-    /// Rank among the candidates of one policy: the lowest is evicted first.
-    rank: (LfuCounter, Millis),
+    /// Rank among the candidates of one policy: the lowest is evicted first. Between equal ranks
+    /// the hash of the key decides, so that no table is preferred.
+    rank: ((LfuCounter, Millis), u64),
     victim: Victim,
 }
 
@@ -300,10 +302,12 @@ fn rank(policy: Evict, key: &SampledKey<'_>) -> Option<(LfuCounter, Millis)> {
 fn best_quarter(mut found: Vec<Candidate>) -> Vec<Candidate> {
     let mut chosen = Vec::new();
     while let Some(policy) = found.first().map(|first| first.policy) {
-        let mut rivals: Vec<_> = found.extract_if(.., |it| it.policy == policy).collect();
-        // Between equal ranks the hash of the key decides, so that no table is preferred.
-        rivals.sort_by_cached_key(|it| (it.rank, xxh3_64(&it.victim.key)));
-        rivals.truncate(rivals.len().div_ceil(4));
+        let others = found.extract_if(.., |it| it.policy != policy).collect();
+        let mut rivals = std::mem::replace(&mut found, others);
+        let count = rivals.len().div_ceil(4);
+        rivals.select_nth_unstable_by_key(count - 1, |it| it.rank);
+        rivals.truncate(count);
+        rivals.sort_unstable_by_key(|it| it.rank);
         chosen.append(&mut rivals);
     }
     chosen
@@ -312,7 +316,7 @@ fn best_quarter(mut found: Vec<Candidate>) -> Vec<Candidate> {
 /// A key that was chosen for eviction.
 #[derive(Debug)]
 pub struct Victim {
-    key: Box<[u8]>,
+    key: Bytes<'static>,
     /// The key's LFU counter when the key was chosen. If the counter is higher later, the key was
     /// used in between.
     usage: LfuCounter,
@@ -345,7 +349,7 @@ impl Victim {
         // afterwards and stay. `is_ahead_of_sync` reads every element, so it is checked only now,
         // and not during the search.
         if replication.is_cut_by_sync(&self.key)
-            || replication.is_ahead_of_sync(transaction.records, &self.key, transaction.start.now)
+            || replication.is_ahead_of_sync(transaction, &self.key)
         {
             return Ok(false);
         }
@@ -435,7 +439,7 @@ pub(crate) trait ReplicationState {
 
     /// Returns true if an op for the collection `key` may have overtaken a running sync. The sync
     /// may then still bring the collection's older elements.
-    fn is_ahead_of_sync(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool;
+    fn is_ahead_of_sync(&self, transaction: &mut Transaction<'_>, key: &[u8]) -> bool;
 }
 
 impl<S: Store> ReplicationState for Table<S> {
@@ -451,12 +455,12 @@ impl<S: Store> ReplicationState for Table<S> {
         self.may_be_cut_by_sync(key) && self.progress().next().is_some()
     }
 
-    fn is_ahead_of_sync(&self, records: &dyn Records, key: &[u8], now: Millis) -> bool {
+    fn is_ahead_of_sync(&self, transaction: &mut Transaction<'_>, key: &[u8]) -> bool {
         let is_ahead =
             |element: CollectionRecord<'_>| self.may_have_overtaken_sync(element.entry().dot);
         self.is_catching_up()
             && self.progress().next().is_some()
-            && records.collection(key, now).is_some_and(|found| found.entries().any(is_ahead))
+            && transaction.collection(key).is_some_and(|found| found.entries().any(is_ahead))
     }
 }
 

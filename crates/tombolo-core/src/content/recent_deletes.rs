@@ -175,7 +175,10 @@ impl RecentDeletes {
     fn remember(&mut self, value: u64, delete: Dot) {
         if self.newer.values.len() >= MIN_REMEMBERED_DELETES {
             self.dropped_count += self.older.values.len() as u64;
-            self.older = mem::take(&mut self.newer);
+            // The new generation will be as large, so it reuses the memory of the one that ends.
+            mem::swap(&mut self.older, &mut self.newer);
+            self.newer.values.clear();
+            self.newer.last = VersionVector::default();
         }
         self.newer.values.entry(value, |known| *known == value, |known| *known).or_insert(value);
         self.newer.last.raise(delete.origin, delete.seq);

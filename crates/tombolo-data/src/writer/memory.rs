@@ -34,8 +34,9 @@ use tombolo_core::{Budget, Change, Evict, Millis, TableLimits};
 /// Maximum number of transactions that evict for one write.
 const MAX_EVICTION_STEPS: usize = 1_024;
 
-/// Between two transactions that evict, a write looks for at most this many bytes of garbage.
-const GARBAGE_BYTES_PER_STEP: usize = 128 * RECORD_OVERHEAD;
+/// Between two transactions that evict, a write looks for at most this many bytes of garbage. That
+/// is about as many records as one transaction evicts.
+const GARBAGE_BYTES_PER_STEP: usize = 32 * RECORD_OVERHEAD;
 
 /// The maximum number of garbage records that one transaction frees under memory pressure.
 const MAX_FREED_RECORDS: usize = 4_096;
