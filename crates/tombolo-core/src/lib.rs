@@ -75,7 +75,6 @@ mod node;
 mod peers;
 mod replica;
 mod request;
-mod roster;
 mod stability;
 mod store;
 mod sync;
@@ -107,7 +106,9 @@ pub use id::{
 pub use liveness::{
     DownCause, Evidence, LinkFailure, LinkSample, Liveness, NodeLiveness, NodeState, PeerState,
 };
-pub use membership::{LATEST_START, MembershipList, NodeEntry, NodeInfo, latest_accepted_start};
+pub use membership::{
+    LATEST_START, MembershipList, NodeEntry, NodeInfo, Roster, latest_accepted_start,
+};
 pub use message::{
     AtomicMessage, Chunk, ChunkKey, Dropped, Following, JoinState, LeaderPriority, LiveSet,
     Message, OpRef, OriginDigest, Route, SyncBegin, SyncBody, SyncEnd, SyncPurpose, SyncRequest,
@@ -126,11 +127,9 @@ pub use request::{
     ExecutedReply, ExecutedRequest, LeaderRole, MAX_REMEMBERED_PAYLOAD, NewRequest, Refused, Relay,
     Reply, Request, RequestId, RequestRef,
 };
-pub use roster::Roster;
-pub use store::page::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
-pub use store::visible_owners::VisibleOwners;
 pub use store::{
-    BTreeStore, BatchKind, EntryVisitor, KeyCursor, RecordKey, Replacement, Store, WalkCursor,
+    BTreeStore, BatchKind, ChunkPage, EntryVisitor, KeyCursor, MalformedPage, PageChoice,
+    PageRecords, RecordKey, Replacement, Store, StoredPage, VisibleOwners, WalkCursor,
 };
 pub use sync::{
     ExclusiveWrite, FinishStep, MAX_SMALL_KEY_ENTRIES, MemoryNeed, MemoryUse, Preview,

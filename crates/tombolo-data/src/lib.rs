@@ -53,7 +53,6 @@ pub mod time;
 mod timeouts;
 mod transaction;
 mod types;
-mod watch;
 mod writer;
 
 pub use call::{Call, Interpreter, PartResult, Procedure, SharedCall};
@@ -69,18 +68,14 @@ pub use records::{
 };
 pub use rules::{MemoryPressure, Order, TableRules};
 pub use subject::{Aspect, StreamRecord, Subject};
-pub use transaction::read_set::ReadSet;
+pub use transaction::read_set::{Arrivals, ReadSet, WatchedKeys};
 pub use transaction::{Announcement, ReadWriteSet, Transaction, TransactionContext};
-pub use types::counter::LongDouble;
-pub use types::hash::HashMut;
-pub use types::list::{End, ListAppender, ListMut};
-pub use types::set::SetMut;
-pub use types::sorted_set::SortedSetMut;
+pub use types::collections::{End, HashMut, ListAppender, ListMut, SetMut, SortedSetMut};
 pub use types::stream::{
     ClaimResult, Consumer, DedupLimits, Fields, Group, GroupMut, Keep, Message, NewId,
     PendingEntry, Producers, References, Stream, StreamEntry, StreamMut,
 };
+pub use types::string::LongDouble;
 pub use types::{Elements, ElementsRef, StringValue, Value};
-pub use watch::{Arrivals, WatchedKeys};
 pub use writer::strict::{LogEntry, LogEntryBuilder, LogMismatch, LogPosition};
 pub use writer::{Keyspace, Outbox, Refusal, Writer};

@@ -10,7 +10,7 @@ use crate::encoding::{Bytes, StreamId, bytes};
 use crate::error::TransactionError;
 use crate::transaction::Transaction;
 use crate::types::Value;
-use crate::types::list::End;
+use crate::types::collections::End;
 use crate::types::stream::{GroupMut, Keep, NewId, StreamEntry};
 use serde::{Deserialize, Serialize};
 use std::iter::once;

@@ -24,29 +24,21 @@ macro_rules! default {
 }
 
 // Clients depend on the JSON, so its fields are renamed or reshaped only by serde attributes.
-mod conflict;
-mod discovery;
-mod freshness;
 mod json;
 mod latencies;
 mod node;
-mod strict;
 mod table;
 
-pub use conflict::{Conflict, KeyVersion, Unresolved};
-pub use discovery::{
-    BackendStatus, DiscoveredStatus, DiscoveryPhase, DiscoveryStatus, Reachability,
-};
-pub use freshness::{Freshness, NodeFreshness};
 pub use latencies::Latencies;
 pub use node::{
-    CertificateStatus, ClockOffset, ClockStatus, ClusterState, DownReason, FailoverScope,
-    FaultStatus, LinkStatus, LongTask, MemoryStatus, NodeDown, NodeStatus, PathStatus, PeerTables,
-    Refusal, Risk, SiteStatus, SnapshotStatus, Status, TableSnapshot,
+    BackendStatus, CertificateStatus, ClockOffset, ClockStatus, ClusterState, DiscoveredStatus,
+    DiscoveryPhase, DiscoveryStatus, DownReason, FailoverScope, FaultStatus, Freshness, LinkStatus,
+    LongTask, MemoryStatus, NodeDown, NodeFreshness, NodeStatus, PathStatus, PeerTables,
+    Reachability, Refusal, Risk, SiteStatus, SnapshotStatus, Status, StrictNode, StrictStatus,
+    TableSnapshot,
 };
-pub use strict::{StrictNode, StrictStatus};
 pub use table::{
-    ConflictLogStatus, Convergence, MissingMemory, NodeConvergence, PauseStatus, PendingMerge,
-    PreviewStatus, ProgressStatus, SyncStatus, TableStatus,
+    Conflict, ConflictLogStatus, Convergence, KeyVersion, MissingMemory, NodeConvergence,
+    PauseStatus, PendingMerge, PreviewStatus, ProgressStatus, SyncStatus, TableStatus, Unresolved,
 };
 pub use tombolo_core::{Evidence, NodeState, Outcome};

@@ -8,17 +8,16 @@
 //! The types only carry data. The node fills them in, in `status_report` of the crate
 //! `tombolo-node`.
 
-use crate::discovery::DiscoveryStatus;
-use crate::freshness::Freshness;
 use crate::json::{self, saturating_millis};
 use crate::table::TableStatus;
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeStruct;
+use serde::{Deserialize, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tombolo_core::{Evidence, NodeState, UnknownWord};
+use tombolo_core::{Evidence, NodeState, UnknownWord, some_of};
 
 /// Status of a node: its view of itself, the cluster and the tables at one moment.
 ///
@@ -606,6 +605,276 @@ impl FromStr for FailoverScope {
     }
 }
 
+// Staleness of a node's copy of the data that other nodes write.
+
+/// Upper bounds on how stale the local copy of a table, or of all tables, may be.
+///
+/// This node pings every peer over the connection that carries the data, and the peer queues its
+/// reply behind its writes. So when the reply arrives, this node has everything that the peer wrote
+/// before the ping. The age of that ping is therefore a bound on the age of the data.
+///
+/// Nodes ping more often while the application queries the freshness. In a healthy cluster, the
+/// bound is then at most about 250 ms. After 10 s without a query, the next query can return up to
+/// 1.3 s. In an idle cluster of more than nine nodes, the first query can return many seconds.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+pub struct Freshness {
+    /// The bound for each other node, except nodes that have shut down cleanly.
+    pub nodes: Vec<NodeFreshness>,
+}
+
+/// An upper bound on how stale this node's copy of another node's writes may be.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct NodeFreshness {
+    /// Name of the node.
+    pub node: String,
+    /// True if the node is connected, so that its writes arrive.
+    pub reachable: bool,
+    /// For how long this node may have missed writes of that node. `None` if this is unknown: a
+    /// sync with the node is in progress, the table is paused, its merge is blocked, or this
+    /// process has never been connected to the node.
+    #[serde(rename = "age_ms", with = "json::maybe_millis")]
+    pub age: Option<Duration>,
+}
+
+impl Freshness {
+    /// Returns the largest bound among all nodes, connected or not, or `None` if it is unknown.
+    pub fn age(&self) -> Option<Duration> {
+        self.max_age(|_| true)
+    }
+
+    /// Returns the largest bound among the connected nodes, or `None` if it is unknown. This
+    /// ignores writes on the other side of a network partition.
+    pub fn reachable(&self) -> Option<Duration> {
+        self.max_age(|peer| peer.reachable)
+    }
+
+    fn max_age(&self, is_included: impl Fn(&NodeFreshness) -> bool) -> Option<Duration> {
+        let ages = self.nodes.iter().filter(|peer| is_included(peer)).map(|peer| peer.age);
+        // If the age for any node is unknown, so is the maximum.
+        ages.collect::<Option<Vec<_>>>().map(|ages| ages.into_iter().max().unwrap_or_default())
+    }
+}
+
+impl Serialize for Freshness {
+    /// Serializes the bound of each node, plus a summary text and the bound for the reachable
+    /// nodes.
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let reachable = self.reachable().map(json::saturating_millis);
+        let mut fields = to.serialize_struct("Freshness", 3)?;
+        fields.serialize_field("summary", &self.to_string())?;
+        fields.serialize_field("reachable_ms", &reachable)?;
+        fields.serialize_field("nodes", &self.nodes)?;
+        fields.end()
+    }
+}
+
+impl fmt::Display for Freshness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let reachable = self.nodes.iter().filter(|peer| peer.reachable);
+        let mut parts = Vec::new();
+        if reachable.clone().next().is_none() {
+            parts.push("this node reaches no other node".to_owned());
+        }
+        if let Some(age) = reachable.clone().filter_map(|peer| peer.age).max() {
+            parts.push(format!("the data from all reachable nodes is at most {} old", span(age)));
+        }
+        let unsynced = reachable.filter(|peer| peer.age.is_none());
+        parts.extend(unsynced.map(|peer| format!("still syncing with {}", peer.node)));
+        let unreachable = self.nodes.iter().filter(|peer| !peer.reachable);
+        let describe = |peer: &NodeFreshness| match peer.age {
+            Some(age) => format!("the data from {} is {} old", peer.node, span(age)),
+            None => format!("no data from {} yet", peer.node),
+        };
+        let unreachable_texts: Vec<String> = unreachable.map(describe).collect();
+        if !unreachable_texts.is_empty() {
+            parts.push(some_of(&unreachable_texts));
+        }
+        f.write_str(&parts.join("; "))
+    }
+}
+
+fn span(age: Duration) -> String {
+    if age >= Duration::from_secs(1) {
+        format!("{} s", age.as_secs())
+    } else {
+        format!("{} ms", age.as_millis())
+    }
+}
+
+// The status of discovery: the addresses that each backend has found, and the result of connecting
+// to each address.
+
+/// State of the discovery of other nodes.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct DiscoveryStatus {
+    /// True if the last request to every backend succeeded.
+    pub works: bool,
+    /// Addresses that the backends have found.
+    pub addresses: Vec<String>,
+    /// The number of nodes that the settings lead this node to expect: the value of `expect`, or
+    /// else the number of `join` addresses.
+    pub expected: usize,
+    /// Errors of the last requests, if any.
+    pub error: Option<String>,
+    /// Result of contacting each address.
+    pub nodes: Vec<DiscoveredStatus>,
+    /// State of each backend.
+    pub backends: Vec<BackendStatus>,
+}
+
+/// An address that discovery found, with the result of connecting to it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DiscoveredStatus {
+    /// The address, `HOST:PORT`.
+    pub address: String,
+    /// If the host is a DNS name, one of the addresses that it resolves to. Each has its own entry.
+    pub resolved: Option<String>,
+    /// The result of connecting to a discovered address.
+    #[serde(flatten)]
+    pub reach: Reachability,
+}
+
+default!(DiscoveredStatus {
+    reach: Reachability::Unknown;
+    address, resolved
+});
+
+impl DiscoveredStatus {
+    /// Returns true if no Tombolo node is at the address: another program answers, or nothing does.
+    pub fn is_without_tombolo(&self) -> bool {
+        matches!(self.reach, Reachability::NotTombolo(_) | Reachability::Nobody(_))
+    }
+}
+
+/// The result of connecting to a discovered address.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(tag = "reach", content = "detail", rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Reachability {
+    /// No connection has been attempted yet.
+    #[serde(with = "json::empty")]
+    Unknown,
+    /// The named node is at this address, and is connected. This node itself counts as connected.
+    Linked(String),
+    /// The named node is at this address, but is not connected now.
+    Node(String),
+    /// A node is at this address, but one of the two nodes rejects the connection. Contains the
+    /// reason.
+    Refused(String),
+    /// The program at the address does not speak Tombolo's protocol. Contains what it sent.
+    NotTombolo(String),
+    /// Nothing answers at the address. Contains the error of the operating system.
+    Nobody(String),
+}
+
+/// State of a discovery backend.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BackendStatus {
+    /// Name of the backend: `Discovery::name`.
+    pub name: String,
+    /// Phase of the backend, which determines the interval between requests.
+    pub phase: DiscoveryPhase,
+    /// The time of the backend's last reply.
+    #[serde(default, with = "json::maybe_time")]
+    pub answered: Option<SystemTime>,
+    /// Start time of the running request, if there is one. While a request blocks, no other is
+    /// made.
+    #[serde(default, with = "json::maybe_time")]
+    pub asked: Option<SystemTime>,
+    /// Error of the backend's last request, if that failed, panicked or hangs.
+    pub error: Option<String>,
+    /// Time of the first failure in the current series; `None` if the last request succeeded.
+    #[serde(default, with = "json::maybe_time")]
+    pub failing_since: Option<SystemTime>,
+    /// The addresses in the backend's last reply.
+    pub addresses: Vec<String>,
+}
+
+default!(BackendStatus {
+    phase: DiscoveryPhase::StartUp;
+    name, answered, asked, error, failing_since, addresses
+});
+
+/// Phase of a discovery backend.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum DiscoveryPhase {
+    /// The backend has not found another node's address yet, and is polled every second.
+    StartUp,
+    /// The backend has found an address. It is polled every five seconds, and whenever a node goes
+    /// up or down.
+    Regular,
+    /// The last request failed. It is retried after one second. After a panic, the delay doubles
+    /// from 1 s up to 32 s.
+    Retrying,
+}
+
+// The status of the Raft group that replicates the strict tables.
+
+/// The Raft group of the strict tables, as one node sees it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct StrictStatus {
+    /// True once this node belongs to a Raft group. Creating the first strict table bootstraps the
+    /// group.
+    pub bootstrapped: bool,
+    /// The name of the Raft leader, if this node reaches a leader that has a majority.
+    pub leader: Option<String>,
+    /// Why this node refuses requests to strict tables, and how to fix it. `None` if it serves
+    /// them, or could bootstrap the Raft group for the first strict table.
+    pub unavailable: Option<String>,
+    /// How many more voters can fail before the majority is lost. `None` if this node reaches no
+    /// majority.
+    pub survives: Option<u32>,
+    /// Risks that are not faults yet, each with its fix. For example, one zone has half of the
+    /// voters.
+    pub warnings: Vec<String>,
+    /// How many milliseconds the clock of the strict tables is ahead of the cluster's time. It is 0
+    /// unless the clocks of all nodes have jumped. Absolute expiry times are adjusted by this
+    /// offset.
+    pub clock_offset_ms: i64,
+    /// The voters and the learners, sorted by name. A learner has the strict tables, but does not
+    /// vote.
+    pub nodes: Vec<StrictNode>,
+    /// Index of the last entry of the log that this node has applied.
+    pub applied: u64,
+    /// Bytes of this node's log, without its snapshot.
+    pub log_bytes: u64,
+    /// How often the group has been recovered after it lost its majority.
+    pub recoveries: u32,
+    /// Faults that need an operator, each with its fix. For example, a damaged log, a full disk, or
+    /// a second Raft group.
+    pub alarms: Vec<String>,
+}
+
+impl StrictStatus {
+    /// Returns the nodes that vote.
+    pub fn voters(&self) -> impl Iterator<Item = &StrictNode> {
+        self.nodes.iter().filter(|node| node.votes)
+    }
+
+    /// Returns true if this node refuses requests to strict tables, or has an alarm.
+    pub fn has_fault(&self) -> bool {
+        self.unavailable.is_some() || !self.alarms.is_empty()
+    }
+}
+
+/// A voter or learner of the Raft group.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct StrictNode {
+    /// Name of the node.
+    pub name: String,
+    /// The zone of the node, if it has one and this node has been connected to it.
+    pub zone: Option<String>,
+    /// True for a voter, false for a learner.
+    pub votes: bool,
+    /// True if this is the local node, or if the node is connected and still has the Raft log that
+    /// the group expects it to have.
+    pub up: bool,
+    /// Number of the leader's entries that the node lacks. `None` without a leader.
+    pub lag: Option<u64>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -624,5 +893,56 @@ mod tests {
             assert_eq!(ClockOffset::from_millis(ahead).as_millis(), ahead);
         }
         assert_eq!(ClockOffset::from_millis(-3), ClockOffset::Behind(Duration::from_millis(3)));
+    }
+
+    fn peer(node: &str, reachable: bool, age: Option<u64>) -> NodeFreshness {
+        let age = age.map(Duration::from_millis);
+        NodeFreshness { node: node.to_owned(), reachable, age }
+    }
+
+    #[test]
+    fn freshness_reports_reachable_and_unreachable_nodes() {
+        let nodes = vec![
+            peer("n2", true, Some(40)),
+            peer("n3", true, Some(12)),
+            peer("n7", false, Some(12_300)),
+        ];
+        let freshness = Freshness { nodes };
+        let text = "the data from all reachable nodes is at most 40 ms old; the data from n7 is 12 \
+                    s old";
+        assert_eq!(freshness.to_string(), text);
+        assert_eq!(freshness.reachable(), Some(Duration::from_millis(40)));
+        assert_eq!(freshness.age(), Some(Duration::from_millis(12_300)));
+    }
+
+    #[test]
+    fn one_unknown_age_makes_the_maximum_unknown() {
+        let nodes = vec![peer("n2", true, Some(40)), peer("n3", true, None)];
+        let freshness = Freshness { nodes };
+        assert_eq!(
+            freshness.to_string(),
+            "the data from all reachable nodes is at most 40 ms old; still syncing with n3"
+        );
+        assert_eq!(freshness.reachable(), None);
+        assert_eq!(freshness.age(), None);
+        assert_eq!(Freshness::default().age(), Some(Duration::ZERO), "alone it is never stale");
+    }
+
+    #[test]
+    fn the_result_of_dialling_is_two_fields_in_json() {
+        let found = |reach| DiscoveredStatus { address: "a:1".to_owned(), resolved: None, reach };
+        for (reach, word, detail) in [
+            (Reachability::Unknown, "unknown", ""),
+            (Reachability::Node("n2".to_owned()), "node", "n2"),
+            (Reachability::NotTombolo("HTTP".to_owned()), "not_tombolo", "HTTP"),
+        ] {
+            let found = found(reach);
+            let json = serde_json::to_value(&found).unwrap();
+            let expected = serde_json::json!({
+                "address": "a:1", "resolved": null, "reach": word, "detail": detail
+            });
+            assert_eq!(json, expected);
+            assert_eq!(serde_json::from_value::<DiscoveredStatus>(json).unwrap(), found);
+        }
     }
 }

@@ -47,7 +47,6 @@
 //! The types that show a conflict to applications, such as [`Sibling`], are in this crate and not
 //! in the core, because they use `SystemTime` and the core is `no_std`.
 
-mod backoff;
 mod block;
 mod collections;
 mod heap;
@@ -58,12 +57,12 @@ mod page;
 mod prefetch;
 mod reader;
 mod record;
-mod resolver;
 mod snapshot;
 mod snapshot_stream;
 mod store;
 mod sync;
 mod table_memory;
+mod timeouts;
 mod view;
 mod walk;
 
@@ -74,11 +73,14 @@ pub use heap::{
     set_heap_limit, trim_elsewhere, unallocated,
 };
 pub use reader::{KeyHash, OrderedKeys, Reader};
-pub use resolver::{Resolution, Resolver, Sibling};
-pub use snapshot::export::{ExportLosses, ExportReader, ExportedValue};
-pub use snapshot::{CowSnapshot, SnapshotKey, SnapshotOverrun, SnapshotUnit};
+pub use snapshot::{
+    CowSnapshot, ExportLosses, ExportReader, ExportedValue, SnapshotKey, SnapshotOverrun,
+    SnapshotUnit,
+};
 pub use snapshot_stream::SnapshotStream;
 pub use store::{ConcurrentStore, KeyOrder, SHARDS};
 pub use table_memory::TableMemory;
-pub use view::{NewestSibling, OwnedRecord, SiblingView, ViewResult};
+pub use view::{
+    NewestSibling, OwnedRecord, Resolution, Resolver, Sibling, SiblingView, ViewResult,
+};
 pub use walk::visited_records;

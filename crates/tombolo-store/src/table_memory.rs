@@ -28,7 +28,6 @@
 //! `INCR hits`, the key has a string and a collection, and counts as a string. If the string is
 //! then removed, the key counts as a collection.
 
-use crate::backoff::retry;
 use crate::collections::{
     BagIndex, BagRecords, Collection, CollectionStats, Collections, LargeSlot, adjust,
 };
@@ -36,6 +35,7 @@ use crate::key_usage::RecentUses;
 use crate::map::{ItemRef, Map, PinnedMap};
 use crate::ordered_index::OrderedIndex;
 use crate::record::Record;
+use crate::timeouts::retry;
 use crate::view::ReadSettings;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};

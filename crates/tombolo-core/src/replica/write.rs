@@ -16,18 +16,16 @@
 //! Invariant: the dots of this process have no gaps, so its own component of `seen` is its last
 //! write.
 
+use super::Replica;
+use super::delta::{self, Edit, NeedsStaging};
 use super::last_writer_wins::Precedence;
-use super::pending::{Edit, NeedsStaging};
-use super::{Replica, delta};
 use crate::causality::Dot;
 use crate::entry::{Change, EntryRef, WriteMeta};
 use crate::id::Incarnation;
 use crate::message::OpRef;
 use crate::request::RequestRef;
-use crate::store::page::{ChunkPage, PageRecords};
-use crate::store::{BatchKind, RecordKey, Store};
-use crate::time::HybridClock;
-use crate::time::{Millis, Timestamp};
+use crate::store::{BatchKind, ChunkPage, PageRecords, RecordKey, Store};
+use crate::time::{HybridClock, Millis, Timestamp};
 use alloc::vec::Vec;
 use core::{mem, slice};
 

@@ -46,18 +46,16 @@
 //! All sinks use `removals.rs` to find the dead versions. `node/anti_entropy` decides when to sync,
 //! and with which peer.
 
+mod blocked_merge;
 mod estimate;
 mod merge;
-mod overriding;
-mod preview;
 mod removals;
 mod requester;
 mod responder;
 
+pub use blocked_merge::{ExclusiveWrite, Preview};
 pub use estimate::{MemoryNeed, MemoryUse};
 pub use merge::SyncReport;
-pub use overriding::ExclusiveWrite;
-pub use preview::Preview;
 pub use removals::MAX_SMALL_KEY_ENTRIES;
 pub use requester::{FinishStep, SyncGoal, SyncProgress, SyncStage, Syncs};
 pub use responder::{ResponseStep, Responses};

@@ -16,10 +16,9 @@
 //! An *offer* is a peer's hint that this node should request a sync, because the peer still has
 //! records that this node may have reclaimed. `sync/mod.rs` defines the other terms.
 
+use super::blocked_merge::{ExclusiveWrite, Overriding, Preview, PreviewSink};
 use super::estimate::{self, MemoryNeed, MemoryUse, SizeEstimate};
 use super::merge::{self, DamagedOrigins, MergeSink, SyncReport};
-use super::overriding::{ExclusiveWrite, Overriding};
-use super::preview::{Preview, PreviewSink};
 use super::removals::{DeadVersion, Removals};
 use crate::causality::{Dot, Dots, VersionVector, digest_part};
 use crate::client_lease::LeaseId;

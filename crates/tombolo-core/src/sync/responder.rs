@@ -29,8 +29,7 @@ use crate::message::{
     part_of,
 };
 use crate::replica::{Reclaimer, Replica};
-use crate::store::page::{PageChoice, StoredPage};
-use crate::store::{Store, WalkCursor};
+use crate::store::{PageChoice, Store, StoredPage, WalkCursor};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec;

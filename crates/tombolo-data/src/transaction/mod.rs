@@ -48,9 +48,8 @@
 //! - A *conflict function* is a conflict policy that is written by the application.
 
 pub(crate) mod change_list;
-pub(crate) mod direct;
+pub(crate) mod modes;
 pub(crate) mod read_set;
-pub(crate) mod staged;
 pub(crate) mod table_writer;
 
 use crate::encoding::{CollectionType, RESERVED_PREFIX, Subkey, TtlRecord};
@@ -61,12 +60,11 @@ use crate::rules::TableRules;
 use crate::subject::{Aspect, Subject};
 use crate::time::ClockOffset;
 use change_list::{ChangeKind, ChangeList};
-use direct::Direct;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry::Vacant;
+use modes::{ClonedKey, Direct, Staged};
 use read_set::ReadSet;
 use serde::{Deserialize, Serialize};
-use staged::{ClonedKey, Staged};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;

@@ -15,26 +15,22 @@
 mod certificate;
 mod client;
 mod mutual;
-mod records;
 
 pub use certificate::{
     Certificate, CertificateExpiry, TlsError, certificate_statuses, expiry_warning,
 };
 pub use client::{ClientTls, ClientTlsStream, is_plaintext_reply};
-pub use mutual::{MutualTls, explain_error};
-pub use records::{Opener, Sealer, split};
+pub use mutual::{MutualTls, Opener, Sealer, explain_error, split};
 
+use crate::net::Stream;
+use certificate::ParsedFiles;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::{self, ServerConfig};
 use tokio_rustls::server::TlsStream;
-
-use crate::net::Stream;
-use certificate::ParsedFiles;
 
 /// First byte that a TLS client sends. No message of a Redis client, an HTTP client or a node
 /// without TLS begins with it.

@@ -19,18 +19,16 @@
 //! A frame is written only after the one before it was flushed. So a bad frame is a torn end if
 //! nothing follows it, and damage if the head or a later frame says that it was complete.
 
+use super::{Batch, EntryLocation, EntrySource, LogContents, SECTOR};
+use crate::directory::LOG;
+use crate::types::Entry;
+use serde::{Deserialize, Serialize};
 use std::io::{self, Read, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-use serde::{Deserialize, Serialize};
 use tombolo_io::disk::{Disk, File};
 use tombolo_io::random;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
-
-use super::contents::{Batch, EntryLocation, EntrySource, LogContents, SECTOR};
-use crate::directory::LOG;
-use crate::types::Entry;
 
 const HEAD: &str = "log";
 const NEW_HEAD: &str = "log.new";

@@ -1,14 +1,9 @@
 //! Tests of the log: on real files with the writer thread, on a simulated faulty disk, and with the
 //! storage suite of `openraft`.
 
-use std::path::Path;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
-use std::{fs, io};
-
+use super::files::{LogDirectory, LogFiles};
+use super::{Log, LogContents, LogMetadata, MAX_CACHE_WEIGHT, PendingBatch};
+use crate::types::{Command, Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 use bytes::Bytes;
 use futures_util::{FutureExt, Stream, TryStreamExt};
 use openraft::storage::{
@@ -22,13 +17,15 @@ use openraft::{EntryPayload, Snapshot, StorageError, StoredMembership};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
+use std::path::Path;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use std::{fs, io};
 use tempfile::TempDir;
 use tombolo_io::disk::{Drive, Operation};
-
-use super::contents::{LogContents, LogMetadata, MAX_CACHE_WEIGHT};
-use super::files::{LogDirectory, LogFiles};
-use super::{Log, PendingBatch};
-use crate::types::{Command, Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 
 fn entry(term: u64, index: u64, command: Bytes) -> Entry {
     let payload = EntryPayload::Normal(Command(command));

@@ -19,8 +19,6 @@
 #![allow(unsafe_code, reason = "an allocator works with raw blocks of memory")]
 
 #[cfg(all(feature = "huge-pages", target_os = "linux", not(miri)))]
-mod arena;
-#[cfg(all(feature = "huge-pages", target_os = "linux", not(miri)))]
 mod arenas;
 #[cfg(all(feature = "huge-pages", target_os = "linux", not(miri)))]
 mod compaction;

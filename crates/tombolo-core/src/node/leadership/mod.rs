@@ -43,7 +43,6 @@
 //! on these conditions: see [`requests`].
 
 pub(crate) mod election;
-pub(crate) mod merging;
 pub(crate) mod requests;
 
 use super::anti_entropy::{Replication, TableReplication};
@@ -54,15 +53,13 @@ use crate::causality::Dot;
 use crate::id::{Incarnation, NodeId, TableId};
 use crate::liveness::Liveness;
 use crate::message::{AtomicMessage, LeaderPriority, Message};
-use crate::request::{LeaderRole, Relay};
-use crate::request::{NewRequest, Reply, RequestId};
+use crate::request::{LeaderRole, NewRequest, Relay, Reply, RequestId};
 use crate::sync::SyncGoal;
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use election::{Election, ElectionInput};
-use merging::{MergingNode, Outbox, PeerMerges};
+use election::{Election, ElectionInput, MergingNode, Outbox, PeerMerges};
 use requests::{RequestContext, Requests};
 
 /// The leaders of all tables, and this node's requests to them.
