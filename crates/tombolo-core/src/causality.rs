@@ -10,6 +10,33 @@
 //!
 //! See Preguiça et al., "Dotted Version Vectors", and Bieniusa et al., "An Optimized Conflict-free
 //! Replicated Set".
+//!
+//! # The causal context of a table
+//!
+//! The *causal context* says which dots a table has seen, and which of them are live.
+//!
+//! For each origin, [`Origins`] keeps:
+//!
+//! - `seen`: the sequence number up to which all writes were applied without a gap.
+//! - The *live* dots, whose versions are stored, and a checksum of their values.
+//! - The *pending removals*: dots above `seen` that are already overwritten or deleted.
+//!
+//! For example, node A writes `x` as A.7, and node B overwrites it as B.3. If node C gets B.3
+//! first, C records A.7 as a pending removal, and refuses A.7 when it arrives. Once C's `seen`
+//! covers A.7, the pending removal is dropped, because a covered dot that is not live is dead
+//! anyway.
+//!
+//! Every restart of a node adds an origin. So an origin that has left the cluster, and has neither
+//! live dots nor pending removals, becomes *inactive*: only its `seen` is kept. All other origins
+//! are *active*.
+//!
+//! Invariants:
+//!
+//! - A dot that `seen` covers and that is not live is dead for ever, unless it is reclaimed
+//!   (rule "Expired collections").
+//! - `seen` never shrinks, except in a strict table, and no origin is ever dropped from it
+//!   (rule "Origins are never forgotten").
+//! - Every pending removal is above `seen`.
 
 use crate::id::{Incarnation, mix};
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -132,31 +159,6 @@ impl FromIterator<(Incarnation, u64)> for VersionVector {
         vector
     }
 }
-
-// The causal context of a table: which dots it has seen, and which of them are live.
-//
-// For each origin, [`Origins`] keeps:
-//
-// - `seen`: the sequence number up to which all writes were applied without a gap.
-// - The *live* dots, whose versions are stored, and a checksum of their values.
-// - The *pending removals*: dots above `seen` that are already overwritten or deleted.
-//
-// For example, node A writes `x` as A.7, and node B overwrites it as B.3. If node C gets B.3
-// first, C records A.7 as a pending removal, and refuses A.7 when it arrives. Once C's `seen`
-// covers A.7, the pending removal is dropped, because a covered dot that is not live is dead
-// anyway.
-//
-// Every restart of a node adds an origin. So an origin that has left the cluster, and has neither
-// live dots nor pending removals, becomes *inactive*: only its `seen` is kept. All other origins
-// are *active*.
-//
-// Invariants:
-//
-// - A dot that `seen` covers and that is not live is dead for ever, unless it is reclaimed
-//   (rule "Expired collections").
-// - `seen` never shrinks, except in a strict table, and no origin is ever dropped from it
-//   (rule "Origins are never forgotten").
-// - Every pending removal is above `seen`.
 
 /// The number of groups into which [`Origins::digest`] divides the origins. An old table knows
 /// thousands of processes that have ended. Instead of listing them all, a sync request sends one
@@ -551,13 +553,6 @@ impl Origins {
     }
 }
 
-// The set of one origin's live dots, optimised for the write path.
-//
-// Every write adds one sequence number to such a set, and usually removes an older one. A
-// compressed (Roaring) bitmap stores millions of numbers in little memory, but single updates are
-// slow. So [`LiveDots`] keeps the latest numbers as plain bits, and batches the removals of older
-// ones.
-
 /// The number of removals that are applied to the compressed set in one batch.
 const REMOVAL_BATCH: usize = 64;
 
@@ -568,6 +563,11 @@ const RECENT_WINDOW: u64 = 4_096;
 pub type DotSet = RoaringTreemap;
 
 /// The sequence numbers of an origin's live dots, tombstones included.
+///
+/// Every write adds one sequence number to such a set, and usually removes an older one. A
+/// compressed (Roaring) bitmap stores millions of numbers in little memory, but single updates are
+/// slow. So [`LiveDots`] keeps the latest numbers as plain bits, and batches the removals of older
+/// ones.
 ///
 /// A dot of a busy key or a short queue is overwritten while its number is still in the plain bits
 /// of `recent`, so the number never reaches the compressed `set`. Any other overwrite removes a

@@ -178,7 +178,7 @@ impl ClientLease {
 
 /// The facts that a node needs for freeing the records of ended leases, and that it cannot derive
 /// from the table's records. Snapshots and sync responses therefore carry them.
-/// `replica/leases/reclaiming.rs` explains their use.
+/// `replica/leases.rs` explains their use.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct LeaseNotes {
     /// The *loss notes*: the lease and dot of each record that was freed although it may exist on

@@ -10,6 +10,17 @@
 //!
 //! A *bag* is a table with several values for each key ([`Kind::Bag`]). A config is *settled*, or
 //! *in use*, once some node may have accepted writes under it.
+//!
+//! # Conflict policies
+//!
+//! A [`Policy`] says how a table decides between concurrent writes of one key.
+//!
+//! This file defines the policies, their text such as `last_version(/version)`, and their numbers
+//! on the wire. The core itself applies only `last_writer_wins`, and the two policies that choose
+//! one side of a partition, `ignore` and `larger_side_wins`. The runtime evaluates the others.
+//!
+//! The policy of a bag may name a *secondary key*
+//! (`per`): a field that says which values of a key are versions of each other.
 
 use crate::id::mix;
 use crate::text::{UnknownWord, words};
@@ -562,15 +573,6 @@ fn hash_of(config: &TableConfig) -> u64 {
     let text = config.to_string();
     text.bytes().fold(0, |hash, byte| mix(hash ^ u64::from(byte)))
 }
-
-// Conflict policies: how a table decides between concurrent writes of one key.
-//
-// This file defines the policies, their text such as `last_version(/version)`, and their numbers
-// on the wire. The core itself applies only `last_writer_wins`, and the two policies that choose
-// one side of a partition, `ignore` and `larger_side_wins`. The runtime evaluates the others.
-//
-// A *bag* is a table with several values for each key. Its policy may name a *secondary key*
-// (`per`): a field that says which values of a key are versions of each other.
 
 /// The field of [`Policy::LastModified`].
 const MODIFIED: &str = "/modified";

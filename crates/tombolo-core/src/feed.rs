@@ -24,6 +24,24 @@
 //! Invariant: a watcher that starts from a key's value and applies the key's changes in order ends
 //! with the current value. No change is left out. But a change may be published twice, and a delete
 //! may be published for a key that had no value.
+//!
+//! # The backlog
+//!
+//! The backlog keeps the changes that the feed has dropped, for watchers that need no values.
+//!
+//! The feed has the newest 4 MiB of changes with their values. One `SETBIT` on a bitmap of 5 MB, or
+//! one `MSET` of 50,000 keys, pushes changes out before any watcher could read them. A watcher that
+//! keeps a copy of the table then starts over. But a server that sends keyspace notifications
+//! cannot: it would have to disconnect its subscribers, and flush the caches of its clients.
+//!
+//! Such a watcher registers as a [`BacklogReader`]. When the feed drops a change that a reader has
+//! not read, the change loses its value and moves to the backlog. It stays there until all readers
+//! have read it. So the backlog is empty while the readers keep up.
+//!
+//! The backlog has a limit too, beyond which a reader gets [`TooOld`]. The largest
+//! step does not count towards the limit. A step is everything that happens under one acquisition
+//! of the table's lock, such as a transaction. No reader can take the first change of a step before
+//! its last change is made, so even a fast reader needs the entire step to be kept.
 
 use crate::client_lease::LeaseId;
 use crate::entry::Entry;
@@ -769,21 +787,6 @@ fn new_change(key: &[u8], kind: ChangeKind, value: Arc<[u8]>) -> KeyChange {
     KeyChange { number: 0, key, kind, value, expires: None, contested: false, is_announced: false }
 }
 
-// An index of the values that expire soon, so that the feed can publish each expiry on time.
-//
-// Suppose that `k` expires at second 10. Readers stop seeing `k` at once, but the *sweep*, the
-// background scan for expired values, removes it only seconds later (rule "Expiry and clocks"). A
-// client that waits for the `expired` notification should not wait for the sweep. To *publish* an
-// expiry is to append it to the feed.
-//
-// So this index lists the expiries of the next minute in order. A walk over the table refills the
-// index. If the index is full, the latest expiries are left out, and the sweep publishes any
-// expiry that the index has missed.
-//
-// The fields of a hash can have their own TTLs. Redis sends one notification for all fields that
-// expire together. The store builds that notification, which is called an *announcement*. So the
-// index also lists expiring fields by the key of their hash.
-
 /// The memory limit of the index, in bytes.
 const MAX_INDEX_BYTES: usize = 16 << 20;
 
@@ -792,6 +795,20 @@ const ITEM_OVERHEAD: usize = 64;
 type ExpiryItem = (Millis, Box<[u8]>);
 
 /// The records of a table that expire soon, ordered by expiry time.
+///
+/// The index lets the feed publish each expiry on time.
+///
+/// Suppose that `k` expires at second 10. Readers stop seeing `k` at once, but the *sweep*, the
+/// background scan for expired values, removes it only seconds later (rule "Expiry and clocks"). A
+/// client that waits for the `expired` notification should not wait for the sweep.
+///
+/// So this index lists the expiries of the next minute in order. A walk over the table refills the
+/// index. If the index is full, the latest expiries are left out, and the sweep publishes any
+/// expiry that the index has missed.
+///
+/// The fields of a hash can have their own TTLs. Redis sends one notification for all fields that
+/// expire together. The store builds that notification, which is called an *announcement*. So the
+/// index also lists expiring fields by the key of their hash.
 #[derive(Debug)]
 struct ExpiryIndex {
     /// The expiries that are not in the feed yet. The value is true for a hash field that is
@@ -991,22 +1008,6 @@ impl ExpiryIndex {
         self.walk.is_some()
     }
 }
-
-// Keeps the changes that the feed has dropped, for watchers that need no values.
-//
-// The feed has the newest 4 MiB of changes with their values. One `SETBIT` on a bitmap of 5 MB, or
-// one `MSET` of 50,000 keys, pushes changes out before any watcher could read them. A watcher that
-// keeps a copy of the table then starts over. But a server that sends keyspace notifications
-// cannot: it would have to disconnect its subscribers, and flush the caches of its clients.
-//
-// Such a watcher registers as a [`BacklogReader`]. When the feed drops a change that a reader has
-// not read, the change loses its value and moves to the backlog. It stays there until all readers
-// have read it. So the backlog is empty while the readers keep up.
-//
-// The backlog has a limit too, beyond which a reader gets [`TooOld`](crate::feed::TooOld). The largest
-// step does not count towards the limit. A step is everything that happens under one acquisition
-// of the table's lock, such as a transaction. No reader can take the first change of a step before
-// its last change is made, so even a fast reader needs the entire step to be kept.
 
 /// A function that removes from a change what the [`BacklogReader`]s do not need, such as its
 /// value, so that many more changes can be kept for them.

@@ -16,6 +16,43 @@
 //! The default methods of [`Store`] describe a store without collections. [`BTreeStore`] is such a
 //! store, for tests. The real one is in the crate `tombolo-store`.
 //!
+//! # Pages
+//!
+//! Syncs and snapshots carry *pages*: many records of one collection, in the store's own format.
+//!
+//! Every element of a collection is a record with its own dot. Sent one by one, each element would
+//! be unpacked, encoded, decoded, looked up and packed again, which takes twenty times as long as
+//! copying it. For example, node A has a list of a million elements that the new node B lacks. A's
+//! store keeps that list in 10,000 pages. A sends those pages as they are, and B's store *adopts*
+//! each of them: it links the page into its own list.
+//!
+//! Only the store knows the format of a page. The core drives the transfer in three steps:
+//!
+//! 1. The responder's walk meets a [`StoredPage`], and sends it as a [`ChunkPage`] if the requester
+//!    lacks all of its records.
+//! 2. The requester's store [unpacks](crate::Store::unpack_page) the page into [`PageRecords`].
+//! 3. The requester [adopts](crate::KeyCursor::adopt) the page, and counts its records as live.
+//!
+//! Invariant: a page means the same as one [`ChunkKey`](crate::ChunkKey) for each of its records,
+//! with one entry and no other live dots. So a store may offer a page only if none of its records
+//! has a sibling. The page of an entire key also says that the key has [no other
+//! records](crate::ChunkKey::rest_of_key).
+//!
+//! A requester that cannot adopt a page merges those keys instead, with the same result. That
+//! happens if both nodes have elements in the page's range, or if the table has watchers.
+//!
+//! # Visible owners
+//!
+//! In a table with `owner_down=hide`, readers see only the records of some owners.
+//!
+//! An owner is a process or a client lease. A process is visible while it is up. A lease is visible
+//! while it is *live*: its client keeps renewing it, and has not revoked it. Each lease belongs to
+//! a *user*, which is identified by a number here.
+//!
+//! The table passes a [`VisibleOwners`] to its store after each change, and every read uses one
+//! such snapshot from start to end. So all records of an owner appear and disappear at one moment,
+//! without a change of the records themselves.
+//!
 //! # Terms
 //!
 //! - A *batch* is a group of changes that readers see at once.
@@ -522,29 +559,6 @@ pub trait KeyCursor {
     }
 }
 
-// Pages in syncs and snapshots: many records of one collection, in the store's own format.
-//
-// Every element of a collection is a record with its own dot. Sent one by one, each element would
-// be unpacked, encoded, decoded, looked up and packed again, which takes twenty times as long as
-// copying it. For example, node A has a list of a million elements that the new node B lacks. A's
-// store keeps that list in 10,000 pages. A sends those pages as they are, and B's store *adopts*
-// each of them: it links the page into its own list.
-//
-// Only the store knows the format of a page. The core drives the transfer in three steps:
-//
-// 1. The responder's walk meets a [`StoredPage`], and sends it as a [`ChunkPage`] if the requester
-//    lacks all of its records.
-// 2. The requester's store [unpacks](crate::Store::unpack_page) the page into [`PageRecords`].
-// 3. The requester [adopts](crate::KeyCursor::adopt) the page, and counts its records as live.
-//
-// Invariant: a page means the same as one [`ChunkKey`](crate::ChunkKey) for each of its records,
-// with one entry and no other live dots. So a store may offer a page only if none of its records
-// has a sibling. The page of an entire key also says that the key has [no other
-// records](crate::ChunkKey::rest_of_key).
-//
-// A requester that cannot adopt a page merges those keys instead, with the same result. That
-// happens if both nodes have elements in the page's range, or if the table has watchers.
-
 /// An estimate of the bytes that a record takes in a chunk, beside its key and its values.
 pub(crate) const RECORD_OVERHEAD: usize = 64;
 
@@ -680,16 +694,6 @@ impl PageRecords {
         sorted.is_sorted_by(|one, next| one < next)
     }
 }
-
-// The owners whose records readers see, in a table with `owner_down=hide`.
-//
-// An owner is a process or a client lease. A process is visible while it is up. A lease is visible
-// while it is *live*: its client keeps renewing it, and has not revoked it. Each lease belongs to
-// a *user*, which is identified by a number here.
-//
-// The table passes a [`VisibleOwners`] to its store after each change, and every read uses one
-// such snapshot from start to end. So all records of an owner appear and disappear at one moment,
-// without a change of the records themselves.
 
 /// Number of bits of a key that one level of the trie [`RadixMap`] uses to choose a child.
 const LEVEL_BITS: u32 = 4;

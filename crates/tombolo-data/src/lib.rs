@@ -27,10 +27,10 @@
 //! | [`encoding`], [`time`] | how a collection is laid out as records; conversions of times |
 //! | `error`, `rules`, `meter`, `timeouts` | errors, table settings, limits on work, intervals |
 //! | `records`, `subject` | the traits through which the store is read; the meaning of one record |
-//! | `transaction` | [`Transaction`]: reading and writing records, and validating reads |
+//! | `transaction` | [`Transaction`]: reading and writing records, validating reads, and `WATCH` |
 //! | `types` | the operations of strings, counters, hashes, sets, lists, streams and leases |
 //! | `operation`, [`saved`], [`stored`] | operations as data; backups; raw records |
-//! | `call`, `watch` | the content of a request to the leader; `WATCH` |
+//! | `call` | the content of a request to the leader |
 //! | `gc`, `eviction` | choosing the records to free |
 //! | `writer` | [`Writer`]: commits, memory limits, requests, and the log of a strict table |
 //!

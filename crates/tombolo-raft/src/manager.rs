@@ -9,7 +9,7 @@
 //!    back to the node's files.
 //! 2. It *binds* the node to the group of its peers, which means that it saves that group's id and
 //!    joins the group. If there is no group, it may [bootstrap] one.
-//! 3. On the leader, it changes the [membership].
+//! 3. On the leader, it changes the membership (see below).
 //! 4. It takes a snapshot if one is due, and purges the log.
 //! 5. It sends this node's hello, and publishes the leader and the status to the host.
 //! 6. It *recovers* from a lost majority by making this node the only voter. It does so if an
@@ -25,6 +25,21 @@
 //!
 //! Invariant: at most one replica runs at a time, and `node_state` has its member id.
 //! `node_state.can_vote` is true only if that replica's log is on disk.
+//!
+//! # Changes of the membership
+//!
+//! Only the leader changes the membership, one step at a time. On each tick, `Manager::next_change`
+//! picks the first of these that applies:
+//!
+//! 1. Finish a joint configuration that an earlier leader has left.
+//! 2. Add a linked node of this group as a learner.
+//! 3. Change the voters to those that [`voters::wanted`] chooses.
+//! 4. Remove a learner that is gone.
+//!
+//! A node that shuts down cleanly calls [`Group::hand_over`] first. For example, voter n1 announces
+//! in its hello that it is leaving, and the leader gives
+//! its vote to the learner n4. If n1 is the leader, it then requests that another voter takes over,
+//! so clients need not wait for an election timeout.
 
 use crate::bootstrap::{self, BootstrapError, ClusterId, LinkedNodes, NodeState};
 use crate::directory::{Directory, blocking};
@@ -308,6 +323,7 @@ impl Group {
     }
 }
 
+/// The tick, and binding the node to a group.
 impl Manager {
     async fn tick(&mut self) -> io::Result<()> {
         self.retry_files().await?;
@@ -453,6 +469,7 @@ impl Manager {
 
 // ---- Starting and stopping the replica, disk faults, and recoveries -----------------------------
 
+/// Starting and stopping the replica.
 impl Manager {
     /// Starts the replica with the member id and the group in this node's files, if there are any.
     async fn resume(&mut self) -> io::Result<()> {
@@ -738,6 +755,7 @@ struct KnownLeader {
     applied: u64,
 }
 
+/// Publishing the leader and the status.
 impl Manager {
     /// Returns the leader, if it is known to have a majority. That is either this node, or a peer
     /// whose recent status message (*hello*) says that it leads.
@@ -929,24 +947,10 @@ impl Manager {
     }
 }
 
-// Changes the group's members and voters, and hands over the leadership.
-//
-// Only the leader changes the membership, one step at a time. On each tick, `Manager::next_change`
-// picks the first of these that applies:
-//
-// 1. Finish a joint configuration that an earlier leader has left.
-// 2. Add a linked node of this group as a learner.
-// 3. Change the voters to those that [`voters::wanted`] chooses.
-// 4. Remove a learner that is gone.
-//
-// A node that shuts down cleanly calls [`Group::hand_over`] first. For example, voter n1 announces
-// in its *hello*, the status message that nodes exchange, that it is leaving, and the leader gives
-// its vote to the learner n4. If n1 is the leader, it then requests that another voter takes over,
-// so clients need not wait for an election timeout.
-
 /// Maximum number of entries that a learner may lack when it becomes a voter.
 const MAX_VOTER_CANDIDATE_LAG: u64 = 256;
 
+/// Changes of the membership.
 impl Manager {
     /// If this node is the leader and no change is under way, begins the next change of the
     /// membership. If nothing is left to change but the leader is no longer a voter, it transfers

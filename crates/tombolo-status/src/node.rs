@@ -5,6 +5,10 @@
 //! other nodes as down, while n2 reports only n1 as down. Both report the cluster state
 //! [`ClusterState::Split`].
 //!
+//! The status also covers the staleness of the node's data ([`Freshness`]), the addresses that
+//! discovery has found ([`DiscoveryStatus`]), and the Raft group of the strict tables
+//! ([`StrictStatus`]).
+//!
 //! The types only carry data. The node fills them in, in `status_report` of the crate
 //! `tombolo-node`.
 
@@ -605,8 +609,6 @@ impl FromStr for FailoverScope {
     }
 }
 
-// Staleness of a node's copy of the data that other nodes write.
-
 /// Upper bounds on how stale the local copy of a table, or of all tables, may be.
 ///
 /// This node pings every peer over the connection that carries the data, and the peer queues its
@@ -700,9 +702,6 @@ fn span(age: Duration) -> String {
         format!("{} ms", age.as_millis())
     }
 }
-
-// The status of discovery: the addresses that each backend has found, and the result of connecting
-// to each address.
 
 /// State of the discovery of other nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -809,8 +808,6 @@ pub enum DiscoveryPhase {
     /// from 1 s up to 32 s.
     Retrying,
 }
-
-// The status of the Raft group that replicates the strict tables.
 
 /// The Raft group of the strict tables, as one node sees it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

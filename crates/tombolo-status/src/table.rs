@@ -1,9 +1,13 @@
-//! The status of a table: its configuration, its content, and the state of its syncs.
+//! The status of a table: its configuration, its content, the state of its syncs, and its
+//! conflicts.
 //!
 //! A [`TableStatus`] describes one node's copy of a table. For example, while a new node n3 copies
 //! the table `carts` from n1, n3 reports a [`ProgressStatus`] for that table. Once the sync has
 //! ended, the table is `complete`, and a [`SyncStatus`] says how many records n1 has sent. If a
 //! merge after a network partition is blocked, the table has a [`PendingMerge`] instead.
+//!
+//! A [`Conflict`] is an entry of the conflict log, and [`Unresolved`] is a key whose conflict is
+//! unresolved.
 
 use crate::json;
 use serde::{Deserialize, Serialize};
@@ -272,8 +276,6 @@ pub struct NodeConvergence {
     /// This happens briefly when one has removed an expired record before the other.
     pub differs: bool,
 }
-
-// Conflicts: the entries of the conflict log, and the keys whose conflict is unresolved.
 
 /// An entry of the conflict log: a merge that discarded a value, or that left a conflict
 /// unresolved.

@@ -27,6 +27,25 @@
 //! A snapshot also keeps the conflict policy and the set of owners whose records were visible when
 //! it began. If a client lease ends while a backup is being read, the backup still has all records
 //! of that lease.
+//!
+//! # Exports
+//!
+//! An export reads a snapshot as the keys of a Redis database, for a file in the RDB format.
+//!
+//! A table can have three things that Redis lacks, and an [`ExportReader`] translates each:
+//!
+//! - **Bags.** A bag stores each object (one of the values of a key) as a separate record, and a
+//!   snapshot yields records in no order. An RDB file needs each key once, with all its members. So
+//!   the reader first collects a handle of every object, then sorts the handles, and yields each
+//!   key as a set. A handle shares its record with the table, so the reader needs 24 bytes for each
+//!   object, whatever the object's size.
+//! - **Owners.** Suppose that a chat server has written `ada` with a client lease. If the file had
+//!   a plain string, Ada would be online in Redis for ever. So the exported key expires when the
+//!   lease would end unless it is renewed. A set expires with its last member.
+//! - **Siblings.** The file gets the value that readers see.
+//!
+//! The caller calls [`ExportReader::step`] until it returns false. [`ExportLosses`] then counts
+//! what the translation could not express.
 
 use crate::collections::{Collection, OutgoingPage, RecordFilter, StoredCollection};
 use crate::record::{Indirect, Record};
@@ -418,23 +437,6 @@ impl OpenSnapshots {
         }
     }
 }
-
-// Reads a snapshot as the keys of a Redis database, for an export in the RDB format.
-//
-// A table can have three things that Redis lacks, and an [`ExportReader`] translates each:
-//
-// - **Bags.** A bag stores each object (one of the values of a key) as a separate record, and a
-//   snapshot yields records in no order. An RDB file needs each key once, with all its members. So
-//   the reader first collects a handle of every object, then sorts the handles, and yields each
-//   key as a set. A handle shares its record with the table, so the reader needs 24 bytes for each
-//   object, whatever the object's size.
-// - **Owners.** Suppose that a chat server has written `ada` with a client lease. If the file had
-//   a plain string, Ada would be online in Redis for ever. So the exported key expires when the
-//   lease would end unless it is renewed. A set expires with its last member.
-// - **Siblings.** The file gets the value that readers see.
-//
-// The caller calls [`ExportReader::step`] until it returns false. [`ExportLosses`] then counts
-// what the translation could not express.
 
 /// The value of an exported key.
 #[derive(Debug)]

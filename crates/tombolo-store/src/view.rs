@@ -11,6 +11,14 @@
 //!
 //! [`ReadSettings`] has the view and the visible owners, both of which can change at any time. A
 //! [`ReadContext`] combines them with the time of one read.
+//!
+//! # Conflict functions
+//!
+//! An application resolves concurrent writes by a *conflict function*.
+//!
+//! For example, during a network partition one side sets `cart` to `apples`, and the other side to
+//! `pears`. After the heal, the key has two [`Sibling`]s. A [`Resolver`] gets both, and may return
+//! the [`Resolution`] `apples,pears`.
 
 use crate::record::{Indirect, Record};
 use arc_swap::{ArcSwapOption, Guard};
@@ -371,12 +379,6 @@ impl fmt::Debug for OwnedRecord {
         self.entry().fmt(f)
     }
 }
-
-// The interface of conflict functions, by which an application resolves concurrent writes.
-//
-// For example, during a network partition one side sets `cart` to `apples`, and the other side to
-// `pears`. After the heal, the key has two [`Sibling`]s. A [`Resolver`] gets both, and may return
-// the [`Resolution`] `apples,pears`.
 
 /// One of several values of a key, written concurrently.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -3,7 +3,7 @@
 //! [`decode_frame`] dispatches on the first byte of a frame, and returns a [`Frame`]. The frames
 //! fall into these groups:
 //!
-//! - **Ops,** the writes to a table. `ops/` encodes them.
+//! - **Ops,** the writes to a table. `ops.rs` encodes them.
 //! - **Messages of the replication core** ([`Message`]), such as acknowledgements, and reports of a
 //!   node's `seen`. The larger bodies are in `sync.rs`, `leader.rs` and `table_config.rs`.
 //! - **Frames about the link:** pings, flow control, and the peer's memory.

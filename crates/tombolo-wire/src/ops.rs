@@ -23,7 +23,7 @@
 //!
 //! A sender fills an [`OpsEncoder`]. A receiver finds the table with [`OpsFrame::parse`], and
 //! [`decode_ops`] returns the records, each as the [`OpRef`](tombolo_core::OpRef) that the sender's
-//! core has produced. This file has the flags and rules on which both sides agree.
+//! core has produced.
 //! `docs/internals/protocol.md` has the bytes.
 //!
 //! Invariant: decoded records are at most a constant factor larger than their frame. To ensure
@@ -37,6 +37,26 @@
 //!
 //! Invariant: [`RecordKey::split`] loses nothing, for any bytes. A key of another shape is sent as
 //! it is, so a change of `Subkey` could make ops larger, but never wrong.
+//!
+//! # Encoding
+//!
+//! The [`OpsEncoder`] appends each record to its packet at once, and leaves out the fields that
+//! follow from the previous record. The lengths, the number of records and the checksum are filled
+//! in when the packet is finished.
+//!
+//! Invariants: the dots of a frame are consecutive, and a commit is never split between frames. So
+//! the size limits of a frame only keep further commits out, and a single commit may exceed them.
+//!
+//! # Decoding
+//!
+//! The core needs each record complete, with its own key and dot. [`OpsFrame::parse`] reads the
+//! header, which names the table. [`decode_ops`] then reads the records. Values and the keys of
+//! strings are borrowed from the frames. The keys of the records of collections, and the lists of
+//! dots, are built in an [`OpsBuffer`].
+//!
+//! Invariants: if any frame is invalid, the caller gets an error and no records. A frame that
+//! expands beyond the caller's limit is invalid, so a hostile peer cannot cause unbounded
+//! allocations. Only the encoding that the encoder would have chosen is accepted.
 
 use crate::fields::{MAX_SEQ, read_dot, read_original, read_table, write_dot, write_original};
 use crate::framing::{LARGE_PACKET, LENGTH_BYTES, MAX_FRAME, PACKET_HEAD, fill_header, length_of};
@@ -177,20 +197,6 @@ impl SubkeySuffix<'_> {
         out.extend_from_slice(self.name);
     }
 }
-
-// Collects the records of several commits in one frame of ops.
-//
-// A frame for each record would repeat the table, the key and the dot, and would need a checksum
-// of its own. For example, `HSET h f 1 g 2` on node A writes two records with the dots A.7 and
-// A.8. One frame names the table, the key `h` and the dot A.7 once, and the receiver derives A.8.
-//
-// The [`OpsEncoder`] appends each record to its packet at once, and leaves out the fields that
-// follow from the previous record. The lengths, the number of records and the checksum are filled
-// in when the packet is finished.
-//
-// Invariants: the dots of a frame are consecutive, and a commit is never split between frames. (A
-// *commit* has the records of one transaction.) So the size limits of a frame only keep further
-// commits out, and a single commit may exceed them.
 
 /// A frame with this many records accepts no further commit.
 const FULL_RECORDS: u64 = 256;
@@ -462,20 +468,6 @@ fn write_nonempty_dots(out: &mut Vec<u8>, dots: &[Dot], own: Dot) {
         }
     });
 }
-
-// Validates frames of ops, and expands them to the records that the core applies.
-//
-// A frame leaves out what neighbouring records share, but the core needs each record complete.
-// For example, node A sends `HSET h f 1 g 2` with the key `h` and the dot A.7 only once. Node B
-// must apply two records: field `f` of `h` with the dot A.7, and field `g` of `h` with A.8.
-//
-// [`OpsFrame::parse`] reads the header, which names the table. [`decode_ops`] then reads the
-// records. Values and the keys of strings are borrowed from the frames. The keys of the records of
-// collections, and the lists of dots, are built in an [`OpsBuffer`].
-//
-// Invariants: if any frame is invalid, the caller gets an error and no records. A frame that
-// expands beyond the caller's limit is invalid, so a hostile peer cannot cause unbounded
-// allocations. Only the encoding that the encoder would have chosen is accepted.
 
 /// [`decode_ops`] limits the decoded size of a frame. Each record counts this many bytes towards
 /// that limit, in addition to its key, value and dots.

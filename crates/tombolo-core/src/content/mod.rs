@@ -14,7 +14,7 @@
 //!
 //! Several methods *reclaim* a record: they free it locally because it has expired, without
 //! deleting it for other nodes. `replica/reclaiming.rs` explains that for collections, and
-//! `replica/leases` for client leases.
+//! `replica/leases.rs` for client leases.
 //!
 //! Other terms in this file:
 //!
@@ -793,17 +793,6 @@ impl<S: Store> TableContent<S> {
     }
 }
 
-// Lets the leader of an ordered table check `WATCH` against the writes of other nodes.
-//
-// Suppose that a client of node B watches `k`, which is missing. Another site sets `k` and deletes
-// it again, and both writes reach leader A before B has seen them. `k` looks unchanged on A, but
-// the transaction must fail.
-//
-// So for each recent write of another node, the leader remembers the key to which the write added
-// a value. A request says up to which dots its requester has checked the watched keys, and the
-// leader checks the later writes with [`RemoteWrites::leaves_unchanged`]. If the leader has
-// forgotten one of those writes, the keys count as changed.
-
 /// The number of recent writes of other nodes that a leader remembers, in about 1 MiB. It should
 /// exceed the number of writes by which a follower lags behind the leader. Otherwise that
 /// follower's transactions with `WATCH` fail needlessly.
@@ -811,6 +800,17 @@ const MAX_REMOTE_WRITES: usize = 16_384;
 
 /// The keys to which the latest ops and syncs from other nodes have added a value. A leader uses
 /// them to check whether a key under `WATCH` has changed.
+///
+/// They let the leader of an ordered table check `WATCH` against the writes of other nodes.
+///
+/// Suppose that a client of node B watches `k`, which is missing. Another site sets `k` and deletes
+/// it again, and both writes reach leader A before B has seen them. `k` looks unchanged on A, but
+/// the transaction must fail.
+///
+/// So for each recent write of another node, the leader remembers the key to which the write added
+/// a value. A request says up to which dots its requester has checked the watched keys, and the
+/// leader checks the later writes with [`RemoteWrites::leaves_unchanged`]. If the leader has
+/// forgotten one of those writes, the keys count as changed.
 #[derive(Debug)]
 pub struct RemoteWrites {
     /// For each write, the hash of the key to which the write added a value.

@@ -23,7 +23,7 @@
 //! | `Ended` | There is no path, and the peer's port is closed or the peer left. | down |
 //!
 //! Two flags complete the state. A peer that left is reported as `left` in every state. A peer
-//! whose links keep breaking is *flapping* (see `link.rs`).
+//! whose links keep breaking is *flapping* (see "Flapping" below).
 //!
 //! # Inputs and transitions
 //!
@@ -66,6 +66,40 @@
 //! - Without a path, a peer is reported as down within `suspicion_timeout`, not counting the pauses
 //!   of this process.
 //! - [`Liveness::update`] returns each change of a reported state exactly once.
+//!
+//! # Samples
+//!
+//! A peer's state changes when a measurement of its link passes a threshold.
+//!
+//! Bytes arrive far too often to take the node's lock for each read. So the driver only records
+//! timestamps, and hands [`Liveness`] a [`LinkSample`] of each link on
+//! every tick.
+//!
+//! A node sends two kinds of pings, and any byte from the peer counts as a reply to both. A
+//! *heartbeat* goes out about once a second. A *probe* goes out only while a reply is urgent, for
+//! example while a writer waits for the peer.
+//!
+//! A link has several TCP connections. The *data connection* carries the ops, and the *control
+//! connection* carries small messages such as pings. A reply on the control connection does not
+//! show that the data connection works, because a firewall may have dropped the state of only that
+//! connection. So the driver also sends *data probes*, which test the data connection, and reports
+//! in [`LinkSample::data_stalled_for`] how long these have failed.
+//!
+//! # Flapping
+//!
+//! Writers stop waiting for a peer whose links keep breaking.
+//!
+//! Suppose that the network between nodes A and B passes small packets and drops large ones. The
+//! link comes up, breaks at the first large record, and comes up again. B is `Connected` most of
+//! the time, so A's writers would wait for B again and again, each time until the link breaks.
+//!
+//! From the second break on, B is therefore *flapping*. Writers skip B until a penalty has passed
+//! and B has caught up. The penalty doubles with each break. A link that lasts for
+//! [`FlapDamping::stable_after`] resets the count.
+//!
+//! There is one exception. If B was `Unresponsive` when its last link ended, as after a pause of
+//! its process, writers do wait for B. They would skip B within a second if it paused again, and
+//! B's clients expect to see all writes.
 //!
 //! # What is not decided here
 //!
@@ -796,42 +830,6 @@ impl Liveness {
         gone.into_iter().map(|peer| peer.id.name.clone()).collect()
     }
 }
-
-// The health of one link: the driver's measurements, and the damping of links that keep breaking.
-//
-// # Samples
-//
-// A peer's state changes when a measurement of its link passes a threshold.
-//
-// Bytes arrive far too often to take the node's lock for each read. So the driver only records
-// timestamps, and hands [`Liveness`](crate::liveness::Liveness) a [`LinkSample`] of each link on
-// every tick.
-//
-// A node sends two kinds of pings, and any byte from the peer counts as a reply to both. A
-// *heartbeat* goes out about once a second. A *probe* goes out only while a reply is urgent, for
-// example while a writer waits for the peer.
-//
-// A link has several TCP connections. The *data connection* carries the ops, and the *control
-// connection* carries small messages such as pings. A reply on the control connection does not
-// show that the data connection works, because a firewall may have dropped the state of only that
-// connection. So the driver also sends *data probes*, which test the data connection, and reports
-// in [`LinkSample::data_stalled_for`] how long these have failed.
-//
-// # Flapping
-//
-// Writers stop waiting for a peer whose links keep breaking.
-//
-// Suppose that the network between nodes A and B passes small packets and drops large ones. The
-// link comes up, breaks at the first large record, and comes up again. B is `Connected` most of
-// the time, so A's writers would wait for B again and again, each time until the link breaks.
-//
-// From the second break on, B is therefore *flapping*. Writers skip B until a penalty has passed
-// and B has caught up. The penalty doubles with each break. A link that lasts for
-// [`FlapDamping::stable_after`] resets the count.
-//
-// There is one exception. If B was `Unresponsive` when its last link ended, as after a pause of
-// its process, writers do wait for B. They would skip B within a second if it paused again, and
-// B's clients expect to see all writes.
 
 /// A [`SkippedBacklog`] of up to this many bytes never closes a link, because setting up a new link
 /// would take as long as sending those bytes.

@@ -22,6 +22,17 @@
 //!   one, as long as the former node is remembered.
 //! - While a process is linked, only its own reports change its links or say that it leaves. What
 //!   other nodes report is deferred until the link is gone.
+//!
+//! # The roster
+//!
+//! The *roster* is the extract of the list that a table's writers need in order to compact
+//! counters.
+//!
+//! A counter has one shard for each process that has incremented it. The shards of processes that
+//! have ended can be compacted into one. The [`Roster`] says which processes may still be running.
+//!
+//! A process is *forgotten* if it was removed from the membership without being known to have
+//! ended. It may still be running on another side of a partition.
 
 use crate::error::AdminError;
 use crate::id::{Incarnation, NodeId};
@@ -680,15 +691,6 @@ enum ReportCheck {
     /// alive. It belongs to the cluster again.
     Returned,
 }
-
-// The roster: what a table's writers need to know about the membership in order to compact
-// counters.
-//
-// A counter has one shard for each process that has incremented it. The shards of processes that
-// have ended can be compacted into one. The [`Roster`] says which processes may still be running.
-//
-// A process is *forgotten* if it was removed from the membership without being known to have
-// ended. It may still be running on another side of a partition.
 
 /// Lists the other processes that may still write, and gives the size of the cluster. The counter
 /// shards of all other processes no longer grow, and can be compacted into one.

@@ -1,5 +1,5 @@
-//! Decides when each table syncs with which peer (rule "Syncs"). The module `sync` has the exchange
-//! itself.
+//! Decides when each table syncs with which peer (rule "Syncs"), and sends the reports from which
+//! peers notice missing writes. The module `sync` has the exchange itself.
 //!
 //! There is no sync on a timer: a healthy cluster compares nothing. A table requests a sync from a
 //! peer when:
@@ -11,8 +11,8 @@
 //! - both have seen the same writes, but their *fingerprints*, which are checksums of their live
 //!   values, have differed for five times `sync_interval`.
 //!
-//! A sync whose response stalls is requested again. `initial_sync.rs` has the first copy of an
-//! empty table, `reports.rs` the reports of `seen`, and `turns.rs` the order of concurrent syncs.
+//! A sync whose response stalls is requested again. [`SyncTurns`] has the order in which concurrent
+//! syncs get their steps.
 //!
 //! # Memory
 //!
@@ -51,6 +51,41 @@
 //! In a zonal table, the missing writes should cross the network between two sites only once. So
 //! only the leader of a site syncs with the peers of other sites, one after the other
 //! (rule "Sites"). For its followers, the leader is the *gateway* to those peers.
+//!
+//! # The initial sync
+//!
+//! The *initial sync* is the first copy of a table to a node that does not have it
+//! (rule "Joining a cluster").
+//!
+//! Suppose that node D joins A, B and C. If D requested an ordinary sync from each, it would get
+//! the entire table three times. Instead:
+//!
+//! 1. D requests one *part* of the keys from each peer, so the three transfers run in parallel.
+//!    These parts do not advance `seen`.
+//! 2. D then runs an ordinary sync with one peer. That sends only the writes that the parts have
+//!    missed, and advances `seen`.
+//! 3. D syncs with the other peers, which by then have little to send.
+//!
+//! A *source* is a peer that D may copy the table from. With a single source, step 1 is skipped.
+//! Sources whose replica is open are preferred, and so are those of D's own site. A table that was
+//! restored from a snapshot starts at step 2.
+//!
+//! # Reports
+//!
+//! A *report* says which writes of one table a node has applied (rule "Stability").
+//!
+//! Peers need reports to find stable writes, and to notice that they lack writes. A peer first gets
+//! this node's complete `seen`, usually at the start of a sync response. After that it gets only
+//! the changes, about ten times a second. For example, after the writes A.8 and A.9, the report is
+//! just `{A: 9}`.
+//!
+//! A report also has the replica's *fingerprint*, a checksum of its live values.
+//!
+//! If node B is linked with A and C, but those two have no link, B also forwards their reports to
+//! each other.
+//!
+//! [`LagHistory`] remembers when the writes that are not stable arrived here. From that and a
+//! node's report, it computes how many milliseconds that node lags behind (rule "Sites").
 
 use super::catalog::TableHost;
 use super::context::Context;
@@ -353,7 +388,7 @@ impl Replication {
     /// reports have been ahead of this node for too long.
     ///
     /// No new sync is requested from `rivals`. These peers have the writes of another side of a
-    /// partition, whose merge with this side is blocked (see `blocked_merge/adoption.rs`).
+    /// partition, whose merge with this side is blocked (see `blocked_merge.rs`).
     pub(super) fn tick(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -1097,22 +1132,6 @@ fn may_arrive<S: Store>(
     })
 }
 
-// The initial sync: the first copy of a table to a node that does not have it
-// (rule "Joining a cluster").
-//
-// Suppose that node D joins A, B and C. If D requested an ordinary sync from each, it would get
-// the entire table three times. Instead:
-//
-// 1. D requests one *part* of the keys from each peer, so the three transfers run in parallel.
-//    These parts do not advance `seen`.
-// 2. D then runs an ordinary sync with one peer. That sends only the writes that the parts have
-//    missed, and advances `seen`.
-// 3. D syncs with the other peers, which by then have little to send.
-//
-// A *source* is a peer that D may copy the table from. With a single source, step 1 is skipped.
-// Sources whose replica is open are preferred, and so are those of D's own site. A table that was
-// restored from a snapshot starts at step 2.
-
 /// The progress of one table's initial sync.
 #[derive(Default, Debug)]
 pub(super) struct InitialSync {
@@ -1377,21 +1396,6 @@ fn awaits_neighbour(cx: &Context<impl TableHost>, now: Millis) -> bool {
         && near.any(|link| link.peer < cx.settings.id && is_responsive(link) && goes_first(link))
 }
 
-// Sends the *reports* of one table: which writes each node has applied (rule "Stability").
-//
-// Peers need reports to find stable writes, and to notice that they lack writes. A peer first gets
-// this node's complete `seen`, usually at the start of a sync response. After that it gets only
-// the changes, about ten times a second. For example, after the writes A.8 and A.9, the report is
-// just `{A: 9}`.
-//
-// A report also has the replica's *fingerprint*, a checksum of its live values.
-//
-// If node B is linked with A and C, but those two have no link, B also forwards their reports to
-// each other.
-//
-// [`LagHistory`] remembers when the writes that are not stable arrived here. From that and a
-// node's report, it computes how many milliseconds that node lags behind (rule "Sites").
-
 /// The number of groups of writes that a [`LagHistory`] keeps. With this number, a lag of an hour
 /// is accurate to about a fifth.
 const MAX_LAG_SAMPLES: usize = 64;
@@ -1556,20 +1560,18 @@ impl LagHistory {
     }
 }
 
-// The order in which concurrent syncs get their steps.
-//
-// After a heal, node A may owe node B a gigabyte of the table `cache`, and ten keys of `locks`. If
-// A served one table after the other, the clients of `locks` could wait for a minute. So the syncs
-// take turns, and a small sync ends after a few rounds.
-//
-// Plain round robin is not enough for hundreds of large syncs on a slow link. A round would
-// outlast the requester's timeout, and all syncs would start again and again. Every second step
-// therefore goes to the first sync, so that at least one sync always completes.
-
 /// A sync, by its peer and its table.
 type SyncId = (Incarnation, TableId);
 
 /// The position of a round robin over a changing set of syncs.
+///
+/// After a heal, node A may owe node B a gigabyte of the table `cache`, and ten keys of `locks`. If
+/// A served one table after the other, the clients of `locks` could wait for a minute. So the syncs
+/// take turns, and a small sync ends after a few rounds.
+///
+/// Plain round robin is not enough for hundreds of large syncs on a slow link. A round would
+/// outlast the requester's timeout, and all syncs would start again and again. Every second step
+/// therefore goes to the first sync, so that at least one sync always completes.
 #[derive(Default, Debug)]
 struct SyncTurns {
     /// The sync that had the last turn of the round.

@@ -23,7 +23,25 @@
 //!
 //! Invariant: a blocked peer is not among the peers that replicate the table.
 //!
-//! `adoption.rs` keeps a node without writes of its own from connecting two sides.
+//! # Adopting a side
+//!
+//! A node without writes of its own must not connect two sides whose merge is blocked.
+//!
+//! Suppose that nodes A and B have both written, and block their merge. Node C has no writes that
+//! either lacks, so it could sync with both. It would then pass A's writes to B, and so merge the
+//! sides behind the operator's back. Two such nodes that replicate with each other would do the
+//! same.
+//!
+//! So C takes a side. When C unblocks a peer, or a sync with a peer of C's own side brings writes
+//! of another side, C *adopts* those writes: it commits itself to having them. From then on, C
+//! unblocks only peers that have the adopted writes. If C has adopted A's writes, B stays blocked.
+//!
+//! A write is *foreign* if this node has neither applied nor adopted it, and its origin is not
+//! among the peers that replicate the table with this node.
+//!
+//! A peer that already replicates the table is a *rival* if it has taken another side: it lacks
+//! writes that this node has adopted, and has foreign writes. No sync is accepted from a rival. Two
+//! nodes that are rivals of each other block their merge.
 
 use super::anti_entropy::Replication;
 use super::catalog::TableHost;
@@ -50,11 +68,12 @@ const MAX_KEYS_FOR_REPEATED_PREVIEW: u64 = 10_000;
 pub(super) struct BlockedMerges {
     blocked: BTreeMap<(TableId, Incarnation), BlockedPeer>,
     /// For each table that has taken a side, the writes of that side which the table has committed
-    /// itself to having (see `adoption.rs`). They are kept until every linked peer has them.
+    /// itself to having (see "Adopting a side" above). They are kept until every linked peer has
+    /// them.
     adopted: BTreeMap<TableId, VersionVector>,
     /// The peers that count as being on this node's side whatever their writes, by table: the last
-    /// peer whose writes were adopted (see `adoption.rs`), and the peers for which a merge was
-    /// decided since.
+    /// peer whose writes were adopted (see "Adopting a side" above), and the peers for which a
+    /// merge was decided since.
     sources: BTreeSet<(TableId, Incarnation)>,
     /// True during a rehearsal: every table blocks its merges, so that operators can preview them.
     is_rehearsal: bool,
@@ -331,7 +350,7 @@ impl<T: TableHost> MergeControl<'_, T> {
     }
 
     /// Unblocks a peer on this node's initiative. This node thereby takes the peer's side, so it
-    /// adopts the peer's writes (see `adoption.rs`).
+    /// adopts the peer's writes (see "Adopting a side" above).
     fn release(&mut self, peer: Incarnation, id: TableId) {
         self.adopt(peer, id, &self.reported(peer, id).unwrap_or_default());
         self.unblock(peer, id);
@@ -482,7 +501,7 @@ impl<T: TableHost> MergeControl<'_, T> {
 
     /// Unblocks `peer` if this node is merely behind it. That is the case if the peer has all
     /// writes that this copy had when the merge was blocked, and all that this copy has adopted
-    /// from a side (see `adoption.rs`).
+    /// from a side (see "Adopting a side" above).
     ///
     /// The node that is behind unblocks first, because only that node knows which side it takes. A
     /// table in its initial sync unblocks nobody, because it could get the writes of two sides.
@@ -817,25 +836,7 @@ impl<T: TableHost> MergeControl<'_, T> {
 /// The size of a side: the number of its nodes, and their lowest name, which breaks ties.
 type SideSize = (u32, String);
 
-// Keeps a node without writes of its own from connecting two sides of a partition whose merge is
-// blocked (rule "Siblings").
-//
-// Suppose that nodes A and B have both written, and block their merge. Node C has no writes that
-// either lacks, so it could sync with both. It would then pass A's writes to B, and so merge the
-// sides behind the operator's back. Two such nodes that replicate with each other would do the
-// same.
-//
-// So C takes a side. When C unblocks a peer, or a sync with a peer of C's own side brings writes
-// of another side, C *adopts* those writes: it commits itself to having them. From then on, C
-// unblocks only peers that have the adopted writes. If C has adopted A's writes, B stays blocked.
-//
-// A write is *foreign* if this node has neither applied nor adopted it, and its origin is not
-// among the peers that replicate the table with this node.
-//
-// A peer that already replicates the table is a *rival* if it has taken another side: it lacks
-// writes that this node has adopted, and has foreign writes. No sync is accepted from a rival. Two
-// nodes that are rivals of each other block their merge.
-
+/// Adopting the writes of one side, and refusing rivals.
 impl<T: TableHost> MergeControl<'_, T> {
     /// Takes the side of `peer`: *adopts* those of its `writes` that this copy lacks. From now on,
     /// this node unblocks only peers that have these writes too.

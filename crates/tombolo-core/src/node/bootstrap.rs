@@ -1,5 +1,5 @@
-//! Joining a cluster, or *bootstrapping*, which means starting a new cluster
-//! (rule "Joining a cluster").
+//! Dialling other nodes, and joining their cluster or *bootstrapping*, which means starting a new
+//! cluster (rule "Joining a cluster").
 //!
 //! A process starts with empty tables, or with the content of its snapshots. Until it has *joined*,
 //! its tables are closed, it cannot lead, and no other new process syncs from it. It joins by
@@ -31,6 +31,23 @@
 //!
 //! A node that refuses the link prevents the restart. A refusal shows that the network works, and
 //! that a secret, a certificate or a clock is wrong.
+//!
+//! # Dialling
+//!
+//! [`Dials`] decides which addresses to dial and when, and remembers what each dial found.
+//!
+//! Addresses come from discovery, and from the nodes that advertise them in gossip. An address that
+//! is not linked is dialled again with exponential backoff, by default from 100 ms up to 3 s.
+//!
+//! The *owner* of an address is the node that advertises the address, or that a dial has found
+//! there. A node is *forgotten* after it has been down for long, or by an operator. An address that
+//! only a forgotten node has is *abandoned*.
+//!
+//! The results also decide whether a new node may bootstrap a cluster. For example, a closed port
+//! shows that no node runs there, and stops being an obstacle after 3 s. An address that does not
+//! respond at all may hide a running cluster, and is an obstacle for the entire bootstrap timeout.
+//!
+//! Invariant: each address has at most one dial in flight.
 
 use super::event::{DialResult, Effects, UnreadyReason};
 use super::links::Links;
@@ -250,21 +267,6 @@ impl JoinProgress {
         missing
     }
 }
-
-// Decides which addresses to dial and when, and remembers what each dial found.
-//
-// Addresses come from discovery, and from the nodes that advertise them in gossip. An address that
-// is not linked is dialled again with exponential backoff, by default from 100 ms up to 3 s.
-//
-// The *owner* of an address is the node that advertises the address, or that a dial has found
-// there. A node is *forgotten* after it has been down for long, or by an operator. An address that
-// only a forgotten node has is *abandoned*.
-//
-// The results also decide whether a new node may bootstrap a cluster. For example, a closed port
-// shows that no node runs there, and stops being an obstacle after 3 s. An address that does not
-// respond at all may hide a running cluster, and is an obstacle for the entire bootstrap timeout.
-//
-// Invariant: each address has at most one dial in flight.
 
 /// The maximum number of addresses that are still dialled although their nodes were forgotten
 /// (removed from the membership list).

@@ -1,4 +1,5 @@
-//! Applies changes of the membership to the rest of the node (rule "Joining a cluster").
+//! Gossips about the membership, and applies its changes to the rest of the node
+//! (rule "Joining a cluster").
 //!
 //! The list of nodes changes through handshakes, gossip, lost links, timeouts and operators. Each
 //! change must reach several parts. For example, node C is *forgotten*, which removes it from the
@@ -9,6 +10,21 @@
 //!
 //! [`ClusterEncounters`] notices when two clusters merge that have never met. They merge like the
 //! sides of a partition. But the cause may be a wrong address, so the operator gets a notice.
+//!
+//! # Sending gossip
+//!
+//! Each peer is sent the entries of the membership list that have changed since its last update. An
+//! entry also lists the links of its node. When `n` nodes start at once, each of these lists
+//! changes `n` times. If every node passed every change on to every peer, that would be `n⁴`
+//! entries. So [`Gossip`] batches the changes of links, and sends them only to peers that cannot
+//! get them from the node itself. For example, A does not tell B about C's links while B is linked
+//! with C.
+//!
+//! # Receiving gossip
+//!
+//! A faulty peer could invent any number of nodes. It could also invent a process with a start time
+//! in the far future, which would *supersede* (replace) every real process of that name.
+//! [`FloodGuard`] ignores such start times, and reports a peer that floods this node with names.
 
 use super::anti_entropy::Replication;
 use super::bootstrap::Dials;
@@ -323,23 +339,6 @@ impl ClusterEncounters {
         });
     }
 }
-
-// Sends and receives gossip about the membership.
-//
-// # Sending
-//
-// Each peer is sent the entries of the membership list that have changed since its last update. An
-// entry also lists the links of its node. When `n` nodes start at once, each of these lists
-// changes `n` times. If every node passed every change on to every peer, that would be `n⁴`
-// entries. So [`Gossip`] batches the changes of links, and sends them only to peers that cannot
-// get them from the node itself. For example, A does not tell B about C's links while B is linked
-// with C.
-//
-// # Receiving
-//
-// A faulty peer could invent any number of nodes. It could also invent a process with a start time
-// in the far future, which would *supersede* (replace) every real process of that name.
-// [`FloodGuard`] ignores such start times, and reports a peer that floods this node with names.
 
 /// Gossip about the nodes' links is sent in batches. The pause between two batches grows by one
 /// report interval for each group of this many peers.

@@ -21,6 +21,18 @@
 //!    `Writable`.
 //! 4. A and B elect a leader for each table that needs a leader.
 //!
+//! # Queries
+//!
+//! The driver changes the node machine with events, and reads it through queries. For
+//! example, [`Node::join_state`] says how far the node has come in joining its cluster, and
+//! [`Node::unsynced_peers`] names the peers with which a table is not synced yet.
+//!
+//! After a network partition, each side may keep its own leader until the two have merged. Load
+//! balancers and Sentinels send clients to the nodes that have a *majority*, so several queries say
+//! which peers count for it.
+//!
+//! Invariant: no query changes anything.
+//!
 //! # Terms
 //!
 //! - A node *declares* a table by sending a peer the table's name and config.
@@ -48,7 +60,7 @@
 //! | `leadership` | elections, and requests to the leader |
 //!
 //! This file passes events and calls on to the parts, and has the decisions that need several of
-//! them. `status.rs` has the queries.
+//! them.
 //!
 //! Invariant: the parts only get ids of tables that are in the catalog. This file checks every id
 //! that comes from outside.
@@ -457,7 +469,7 @@ impl<T: TableHost> Node<T> {
     ///
     /// - A linked peer has joined, and all tables have completed their initial sync.
     /// - No cluster was found, and the node may bootstrap a new one.
-    /// - The node is cut off, but may restart its site from snapshots (see `bootstrap/mod.rs`).
+    /// - The node is cut off, but may restart its site from snapshots (see `bootstrap.rs`).
     fn join_notice(&mut self, now: Millis) -> Option<Notice> {
         if self.cx.links.any_joined() {
             self.cx.join.on_cluster_reached(now);
@@ -670,7 +682,7 @@ impl<T: TableHost> Node<T> {
     /// still replicates the table with that peer.
     ///
     /// This node blocks the merge too if the peer demands that (`must_block`), or if the peer has
-    /// the writes of an opposing side (see `blocked_merge/adoption.rs`). This node's writers and
+    /// the writes of an opposing side (see `blocked_merge.rs`). This node's writers and
     /// its initial sync then no longer wait for the peer.
     fn on_merge_blocked(&mut self, now: Millis, from: Incarnation, id: TableId, must_block: bool) {
         if !self.replication[id].has_peer(from) {
@@ -1315,19 +1327,7 @@ impl<T: TableHost> Node<T> {
     }
 }
 
-// The queries of [`Node`]: its state for status reports, health checks and the driver's decisions.
-//
-// The driver changes the node machine with events, and reads it through the methods here. For
-// example, [`Node::join_state`] says how far the node has come in joining its cluster, and
-// [`Node::unsynced_peers`] names the peers with which a table is not synced yet.
-//
-// A *side* is a group of nodes that stayed connected during a network partition. After the
-// partition, each side may keep its own leader until the two have merged. Load balancers and
-// Sentinels send clients to the nodes that have a *majority*, so several queries say which peers
-// count for it.
-//
-// Invariant: no query changes anything.
-
+/// Queries, for status reports, health checks and the driver's decisions.
 impl<T: TableHost> Node<T> {
     /// The tables.
     pub fn tables(&self) -> &T {

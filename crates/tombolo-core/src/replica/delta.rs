@@ -14,6 +14,23 @@
 //!
 //! Invariant: no other code of the core calls [`KeyCursor::exchange`] or [`KeyCursor::adopt`].
 //! Local writes, ops of peers, syncs, eviction and garbage collection all end here.
+//!
+//! # Pending writes
+//!
+//! [`PendingWrites`] has the changes of a direct transaction, between their edits in the store and
+//! the commit.
+//!
+//! A *direct* transaction edits the store at once, rather than staging its writes in a buffer, and
+//! may still roll back. The store undoes its edits with a journal. But a write also changes derived
+//! state: the live dots, the fingerprint, the counts of owners and `seen`. Each of these would need
+//! its own undo code, so they change only at the commit.
+//!
+//! For example, node A runs `HSET h f 1 g 2`, and `f` has the dot B.3. The two edits store the rows
+//! A.7 and A.8, and append "A.7 replaces B.3" and "A.8" to the pending list. The commit makes A.7
+//! and A.8 live and B.3 dead. A rollback truncates the list, so the next write gets A.7 again.
+//!
+//! Invariant: the dots of the pending writes follow this process's component of `seen` without a
+//! gap.
 
 use crate::causality::Dot;
 use crate::entry::{Entry, EntryRef, OriginalWrite, fingerprint_of};
@@ -300,20 +317,6 @@ impl<C: KeyCursor> KeyWriter<'_, C> {
         cursor.exchange(record, |version| delta.removes(version.dot), new);
     }
 }
-
-// The writes of a direct transaction, between their edits in the store and the commit.
-//
-// A *direct* transaction edits the store at once, rather than staging its writes in a buffer, and
-// may still roll back. The store undoes its edits with a journal. But a write also changes derived
-// state: the live dots, the fingerprint, the counts of owners and `seen`. Each of these would need
-// its own undo code, so they change only at the commit.
-//
-// For example, node A runs `HSET h f 1 g 2`, and `f` has the dot B.3. The two edits store the rows
-// A.7 and A.8, and append "A.7 replaces B.3" and "A.8" to the pending list. The commit makes A.7
-// and A.8 live and B.3 dead. A rollback truncates the list, so the next write gets A.7 again.
-//
-// Invariant: the dots of the pending writes follow this process's component of `seen` without a
-// gap.
 
 /// After a transaction, the list is freed if it has capacity for more writes than this.
 const KEPT_WRITES: usize = 64;

@@ -1,4 +1,5 @@
-//! The client leases of a table: their phases, and what readers and watchers see of them.
+//! The client leases of a table: their phases, what readers and watchers see of them, and how their
+//! records are freed.
 //!
 //! # Phases
 //!
@@ -22,8 +23,7 @@
 //!
 //! The index is derived from the records, so a snapshot or a sync rebuilds it. Each change of a key
 //! passes [`LeaseIndex::note_change`], which counts the entries and notes the leases whose phase
-//! may change. [`Replica::refresh_leases`] then moves those leases. `reclaiming.rs` explains how
-//! the records of an ended lease are freed.
+//! may change. [`Replica::refresh_leases`] then moves those leases.
 //!
 //! # Ending and returning
 //!
@@ -40,6 +40,68 @@
 //! Invariant: a key is settled if `IndexedKey::settled_turns` equals `LeaseState::turns` for each
 //! lease that has a value under the key. All keys of a lease are settled, unless
 //! `LeaseIndex::unsettled` lists the lease.
+//!
+//! # Freeing ended leases
+//!
+//! The entries of a lease that has ended are freed without a write, and without waiting for other
+//! nodes.
+//!
+//! A node is *absent* if
+//! it is a member of the cluster, but does not keep up with this node's writes. A node is
+//! *forgotten* if it was removed from the membership, but may still be running. A *pass* walks over
+//! the keys of one lease in short steps, and frees the records that need not be kept.
+//!
+//! Node A cannot tell whether node B has crashed, or is cut off and still gets the renewals. If A
+//! deleted a lease that has timed out, the merge after the partition would end that lease on B too.
+//! If A waited for B, ended leases would fill A's memory. So A *reclaims* the entries, like those
+//! of an expired collection: their dots are neither live nor dead, and a sync can bring them back.
+//!
+//! 1. **Revoked leases are removed at once.** If the grant's dot is dead, each node removes the
+//!    other entries as dead.
+//! 2. **A lease that has timed out is reclaimed, the grant first,** `max_drift` after the end of
+//!    its term. Without its grant the lease is neither shown nor renewed, even if a later term
+//!    arrives. If a grant arrives, by an op or by a sync, after records of its lease were
+//!    reclaimed, the grant is reclaimed at once.
+//! 3. **Records that other nodes may lack are kept longer.** A record that is not stable is kept
+//!    for a grace period, in case a partition has begun but is not noticed yet. After the grace
+//!    period, the record is kept only if the lease is *exposed*: an absent node may know the lease,
+//!    because the grant is older than the last contact with that node. Under memory pressure, the
+//!    record is reclaimed in both cases. Records are kept for a forgotten node too, but only for a
+//!    limited time and up to a limited number.
+//! 4. **A sync restores the lease, the grant last.** See `restore_grants` in `sync/merge.rs`.
+//! 5. **A lease that has lost a record ends.** If step 3 could not wait, because memory was under
+//!    pressure or a limit was reached, the node notes the record's dot. If the lease returns
+//!    without that record, the lease is revoked. See below.
+//!
+//! Invariant: a replica reclaims no entry of a lease while it has the lease's grant, and does not
+//! begin to free a lease whose term is running.
+//!
+//! ## Loss notes
+//!
+//! A lease that has lost a record must end, so that its client writes the records again.
+//!
+//! Suppose that a client writes `ada` through node A during a partition, and then renews only
+//! through node B. A runs short of memory, and frees `ada`. After the heal, the lease would go on
+//! without `ada`, and the client would never learn that the record is lost.
+//!
+//! A cannot simply revoke the lease when it frees `ada`. It does not know whether B has the record,
+//! so an idle node that is cut off would end leases which are complete on the other side.
+//!
+//! Instead, each node that frees a record which another side may lack keeps a *loss note*: the
+//! lease and the dot of the record. The notes are sent with the reclaimed dots, at the end of every
+//! snapshot and sync response. So they survive a restart of A, and reach B after the heal. If a
+//! lease is live, no sync is due, and a noted dot is still reclaimed, then no reachable node has
+//! that record. Any node that finds such a lease revokes the lease.
+//!
+//! The notes must not use up the memory that freeing the records has gained, so three rules limit
+//! them:
+//!
+//! - A note that was made only because a partition might not be noticed yet is *provisional*. It is
+//!   dropped after the grace period, unless an absent or forgotten node may then know the lease.
+//!   All other notes are dropped two minutes after the last node has returned.
+//! - Beyond [`MAX_RECORD_NOTES`], a lease gets one note for all its further records. That note ends
+//!   the lease if it returns, even if the other side has all its records.
+//! - Beyond [`MAX_NOTES`], a record gets no note, and counts as an overrun, which raises an alarm.
 
 use super::owners::{is_counted, is_process};
 use super::reclaimed_dots::ReclaimedDots;
@@ -58,27 +120,6 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt::Debug;
 use core::ops::Bound::{Excluded, Unbounded};
-
-// The data of the index of leases: each lease's state, its keys, and the queues of the phases.
-//
-// A record names its lease, but the store cannot find the records of a lease without scanning the
-// table. For example, a worker writes `job:7` with lease L into a table of 200,000 sessions, and
-// then revokes L. The node must notify the watchers of `job:7` and free that record, without
-// visiting the sessions.
-//
-// [`LeaseIndex`] is therefore a secondary index. `keys` is sorted by lease, so the keys of L are
-// one range. `queues` is sorted by phase and then by a time, so the lease whose term ends next is
-// the first item of the phase `Live`. `by_user` finds the leases of a deleted user.
-//
-// This file updates those structures when an entry is added or removed, and when a lease moves to
-// another phase. It reads no record. The other files of the module decide when a lease moves.
-//
-// The *entries* of a lease are the records that its client wrote, and two internal records: the
-// *grant*, which creates the lease, and the *term*, which says when it ends. `reclaiming.rs`
-// defines *absent* and *forgotten* nodes, *passes* and *loss notes*.
-//
-// Invariant: unless `changed` lists a lease, the lease has exactly one item in `queues`. A lease
-// is in `visible` if and only if its phase is `Live`.
 
 /// The state of a client lease on one node. Only a live lease can be renewed, and only its records
 /// are visible to readers.
@@ -127,6 +168,18 @@ pub struct LeaseInfo {
 }
 
 /// All leases of one table.
+///
+/// A record names its lease, but the store cannot find the records of a lease without scanning the
+/// table. For example, a worker writes `job:7` with lease L into a table of 200,000 sessions, and
+/// then revokes L. The node must notify the watchers of `job:7` and free that record, without
+/// visiting the sessions.
+///
+/// This is therefore a secondary index. `keys` is sorted by lease, so the keys of L are
+/// one range. `queues` is sorted by phase and then by a time, so the lease whose term ends next is
+/// the first item of the phase `Live`. `by_user` finds the leases of a deleted user.
+///
+/// Invariant: unless `changed` lists a lease, the lease has exactly one item in `queues`. A lease
+/// is in `visible` if and only if its phase is `Live`.
 #[derive(Default, Debug)]
 pub(crate) struct LeaseIndex {
     leases: BTreeMap<LeaseId, LeaseState>,
@@ -500,6 +553,7 @@ impl LeaseReclaiming {
     }
 }
 
+/// Moving leases between their phases.
 impl<S: Store> Replica<S> {
     /// Returns true if the last change may have changed the phase of a lease.
     #[inline]
@@ -647,6 +701,7 @@ impl<S: Store> Replica<S> {
 /// call.
 pub type TurnedLeases = BTreeMap<Incarnation, bool>;
 
+/// Showing readers and watchers that leases have ended or returned.
 impl<S: Store> Replica<S> {
     /// Tells the store whose records its readers may see, after `leases` have ended or become live
     /// again.
@@ -739,6 +794,7 @@ fn compare<T: PartialEq + Debug>(what: &str, indexed: T, stored: T) -> Result<()
     Err(format!("{what}: the index of leases has {indexed:?}, and the store {stored:?}"))
 }
 
+/// Checking the index against the records.
 impl<S: Store> Replica<S> {
     /// See [`Table::check_leases`](crate::Table::check_leases).
     pub fn check_leases(&self) -> Result<(), String> {
@@ -800,67 +856,6 @@ impl<S: Store> Replica<S> {
         compare("users", &index.by_user, &by_user)
     }
 }
-
-// Frees the entries of client leases that have ended, without a write and without waiting for
-// other nodes.
-//
-// The *entries* of a lease are the records that its client wrote, and two internal records: the
-// *grant*, which creates the lease, and the *term*, which says when it ends. A node is *absent* if
-// it is a member of the cluster, but does not keep up with this node's writes. A node is
-// *forgotten* if it was removed from the membership, but may still be running. A *pass* walks over
-// the keys of one lease in short steps, and frees the records that need not be kept.
-//
-// Node A cannot tell whether node B has crashed, or is cut off and still gets the renewals. If A
-// deleted a lease that has timed out, the merge after the partition would end that lease on B too.
-// If A waited for B, ended leases would fill A's memory. So A *reclaims* the entries, like those
-// of an expired collection: their dots are neither live nor dead, and a sync can bring them back.
-//
-// 1. **Revoked leases are removed at once.** If the grant's dot is dead, each node removes the
-//    other entries as dead.
-// 2. **A lease that has timed out is reclaimed, the grant first,** `max_drift` after the end of
-//    its term. Without its grant the lease is neither shown nor renewed, even if a later term
-//    arrives. If a grant arrives, by an op or by a sync, after records of its lease were
-//    reclaimed, the grant is reclaimed at once.
-// 3. **Records that other nodes may lack are kept longer.** A record that is not stable is kept
-//    for a grace period, in case a partition has begun but is not noticed yet. After the grace
-//    period, the record is kept only if the lease is *exposed*: an absent node may know the lease,
-//    because the grant is older than the last contact with that node. Under memory pressure, the
-//    record is reclaimed in both cases. Records are kept for a forgotten node too, but only for a
-//    limited time and up to a limited number.
-// 4. **A sync restores the lease, the grant last.** See `restore_grants` in `sync/merge.rs`.
-// 5. **A lease that has lost a record ends.** If step 3 could not wait, because memory was under
-//    pressure or a limit was reached, the node notes the record's dot. If the lease returns
-//    without that record, the lease is revoked. See below.
-//
-// Invariant: a replica reclaims no entry of a lease while it has the lease's grant, and does not
-// begin to free a lease whose term is running.
-//
-// # Loss notes
-//
-// A lease that has lost a record must end, so that its client writes the records again.
-//
-// Suppose that a client writes `ada` through node A during a partition, and then renews only
-// through node B. A runs short of memory, and frees `ada`. After the heal, the lease would go on
-// without `ada`, and the client would never learn that the record is lost.
-//
-// A cannot simply revoke the lease when it frees `ada`. It does not know whether B has the record,
-// so an idle node that is cut off would end leases which are complete on the other side.
-//
-// Instead, each node that frees a record which another side may lack keeps a *loss note*: the
-// lease and the dot of the record. The notes are sent with the reclaimed dots, at the end of every
-// snapshot and sync response. So they survive a restart of A, and reach B after the heal. If a
-// lease is live, no sync is due, and a noted dot is still reclaimed, then no reachable node has
-// that record. Any node that finds such a lease revokes the lease.
-//
-// The notes must not use up the memory that freeing the records has gained, so three rules limit
-// them:
-//
-// - A note that was made only because a partition might not be noticed yet is *provisional*. It is
-//   dropped after the grace period, unless an absent or forgotten node may then know the lease.
-//   All other notes are dropped two minutes after the last node has returned.
-// - Beyond [`MAX_RECORD_NOTES`], a lease gets one note for all its further records. That note ends
-//   the lease if it returns, even if the other side has all its records.
-// - Beyond [`MAX_NOTES`], a record gets no note, and counts as an overrun, which raises an alarm.
 
 /// Records of ended leases are kept for a node that lacks them and may still renew the lease. If
 /// more records than this are kept, they are no longer kept for *forgotten* nodes, which were
@@ -1240,6 +1235,7 @@ fn may_be_missing(reclaimed: &ReclaimedDots, id: LeaseId, dot: Dot) -> bool {
     if dot == any_record(id) { !reclaimed.is_empty() } else { reclaimed.contains(dot) }
 }
 
+/// Loss notes.
 impl<S: Store> Replica<S> {
     /// Notes that the record `dot` of a lease is being reclaimed before it is stable, so that it
     /// may be lost if a partition has begun unnoticed. The note is only provisional: it is dropped

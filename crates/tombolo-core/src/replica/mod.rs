@@ -24,9 +24,63 @@
 //! - A version is *hidden* while its owner is down, in a table with `owner_down=hide`.
 //! - A *bag* is a table with several values for each key.
 //!
-//! This file merges the versions of other nodes ([`Replica::merge`]). `write.rs` has local writes,
-//! `expiry.rs` and `reclaiming.rs` the removal of expired records, `owners.rs` and `leases/` hidden
-//! records, and `catch_up.rs` the state for rule "Catching up".
+//! This file merges the versions of other nodes ([`Replica::merge`]), and removes expired values.
+//! `write.rs` has local writes, `reclaiming.rs` the records of expired collections, and `owners.rs`
+//! and `leases.rs` hidden records.
+//!
+//! # Expiry
+//!
+//! The replica removes expired values, and defers expiry while this node may have missed TTL
+//! updates (rule "Expiry and clocks").
+//!
+//! ## Sweeps
+//!
+//! Readers stop seeing a value at its *deadline*, the time at which it expires. A *sweep* walks the
+//! table in short steps, and removes the values that expired more than `max_drift` ago. That
+//! setting is the largest tolerated difference between the clocks of two nodes. Each node sweeps by
+//! itself, and sends no op. In a table with `owner_down=hide`, the sweep also removes the records
+//! of *superseded* owners, which a newer process with the same name has replaced
+//! (rule "Hidden owners").
+//!
+//! ## Deferral
+//!
+//! Suppose that `k` expires at second 5, and node B is suspended from second 1 to 8. A client
+//! extends the TTL of `k` on node A every second. When B wakes, its clock says that `k` has
+//! expired, while the TTL updates still wait in its socket. B must not publish an expiry, remove
+//! `k`, or end a client lease, before it has applied those updates.
+//!
+//! So the driver defers expiries until B has caught up. Meanwhile the [expiry
+//! time](Deferral::expiry_time) stays at second 1. When the deferral ends, the expiry time jumps to
+//! the present, and each key whose deadline is still in the past expires once.
+//!
+//! A key may also have expired at second 5, and have been written again at second 6. Watchers must
+//! get the expiry before that write. So while the write is applied, its key alone uses the time of
+//! the write as its [expiry time](Deferral::change_time), provided that no earlier write of the key
+//! can be missing.
+//!
+//! Invariant: a deferral changes only what watchers get, and when garbage is collected and client
+//! leases end. Readers and writers compare deadlines with the cluster time, as always.
+//!
+//! # Catching up
+//!
+//! Two pieces of state keep transactions atomic across ops and syncs (rule "Catching up").
+//!
+//! ## The high-water mark
+//!
+//! A sync copies keys, not transactions. Suppose that node A writes `x` and `y` in one transaction,
+//! as dots A.7 and A.8. During a large sync, node B may have received `x` but not `y`, so its
+//! readers see half of the transaction.
+//!
+//! B therefore tracks a [`HighWaterMark`]: the highest dots that its data may reflect, here A.8.
+//! The table is *consistent* while `seen` covers the mark, and is *catching up* otherwise. If the
+//! missing writes are lost for good, the mark is dropped.
+//!
+//! ## The dependencies of a leader's ops
+//!
+//! Ops are applied in the order of their origin, but a leader's writes also depend on other
+//! origins. Suppose that B takes over from leader A, and overwrites what A.8 wrote. Node C must not
+//! apply B's op before A.8. So B's first op names A.8 in its field `after`. [`LeaderDependencies`]
+//! decides which dots an op has to name.
 
 mod delta;
 mod last_writer_wins;
@@ -60,7 +114,7 @@ use owners::{KeyGroups, Owners};
 
 /// The records of one table, and the counters and sets that are derived from them.
 ///
-/// Invariant: outside of a direct transaction (see `pending.rs`), a dot is live in `origins` if and
+/// Invariant: outside of a direct transaction (see `delta.rs`), a dot is live in `origins` if and
 /// only if `store` has its version, and `keys` is the number of records with a value.
 pub struct Replica<S> {
     me: Incarnation,
@@ -88,7 +142,8 @@ pub struct Replica<S> {
     /// in. The replica has no clock of its own for expiry.
     time: Millis,
     /// `Some` while this node may have missed TTL updates, after a pause of the process. Until it
-    /// has applied them, it neither publishes expiries nor removes expired values. See `expiry.rs`.
+    /// has applied them, it neither publishes expiries nor removes expired values. See
+    /// [`Deferral`].
     deferral: Option<Deferral>,
     /// Number of keys that have a value.
     keys: usize,
@@ -733,37 +788,6 @@ fn is_greater(one: &EntryRef<'_>, other: &EntryRef<'_>) -> bool {
         && (one.expires, one.value) > (other.expires, other.value)
 }
 
-// Removes expired values, and defers expiry while a node may have missed TTL updates
-// (rule "Expiry and clocks").
-//
-// # Sweeps
-//
-// Readers stop seeing a value at its *deadline*, the time at which it expires. A *sweep* walks the
-// table in short steps, and removes the values that expired more than `max_drift` ago. That
-// setting is the largest tolerated difference between the clocks of two nodes. Each node sweeps by
-// itself, and sends no op. In a table with `owner_down=hide`, the sweep also removes the records
-// of *superseded* owners, which a newer process with the same name has replaced
-// (rule "Hidden owners").
-//
-// # Deferral
-//
-// Suppose that `k` expires at second 5, and node B is suspended from second 1 to 8. A client
-// extends the TTL of `k` on node A every second. When B wakes, its clock says that `k` has
-// expired, while the TTL updates still wait in its socket. B must not publish an expiry, remove
-// `k`, or end a client lease, before it has applied those updates.
-//
-// So the driver defers expiries until B has caught up. Meanwhile the [expiry
-// time](Deferral::expiry_time) stays at second 1. When the deferral ends, the expiry time jumps to
-// the present, and each key whose deadline is still in the past expires once.
-//
-// A key may also have expired at second 5, and have been written again at second 6. Watchers must
-// get the expiry before that write. So while the write is applied, its key alone uses the time of
-// the write as its [expiry time](Deferral::change_time), provided that no earlier write of the key
-// can be missing.
-//
-// Invariant: a deferral changes only what watchers get, and when garbage is collected and client
-// leases end. Readers and writers compare deadlines with the cluster time, as always.
-
 /// Says which expired values a node may remove. Syncs spread a removal to other nodes, so a node
 /// that cannot trust its clock must not remove values that other nodes wrote
 /// (rule "Expiry and clocks").
@@ -821,6 +845,7 @@ impl EarliestExpiry {
     }
 }
 
+/// Sweeping: the removal of expired values.
 impl<S: Store> Replica<S> {
     /// Returns true if [`Replica::sweep`] may find records to remove, now or later: values with a
     /// TTL, or records of a process that a restart has replaced.
@@ -1052,25 +1077,6 @@ impl Deferral {
         old.value.is_some() && old.expires.is_some_and(is_deferred)
     }
 }
-
-// The state that keeps transactions atomic across ops and syncs (rule "Catching up").
-//
-// # The high-water mark
-//
-// A sync copies keys, not transactions. Suppose that node A writes `x` and `y` in one transaction,
-// as dots A.7 and A.8. During a large sync, node B may have received `x` but not `y`, so its
-// readers see half of the transaction.
-//
-// B therefore tracks a [`HighWaterMark`]: the highest dots that its data may reflect, here A.8.
-// The table is *consistent* while `seen` covers the mark, and is *catching up* otherwise. If the
-// missing writes are lost for good, the mark is dropped.
-//
-// # The dependencies of a leader's ops
-//
-// Ops are applied in the order of their origin, but a leader's writes also depend on other
-// origins. Suppose that B takes over from leader A, and overwrites what A.8 wrote. Node C must not
-// apply B's op before A.8. So B's first op names A.8 in its field `after`. [`LeaderDependencies`]
-// decides which dots an op has to name.
 
 /// The highest writes of each origin whose effects may be in the stored records, although `seen`
 /// did not cover them when they arrived. Until `seen` reaches this mark, the table is *catching

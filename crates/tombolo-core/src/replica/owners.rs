@@ -9,6 +9,23 @@
 //! The owner of a record is usually the origin of its dot, so the live dots already count the
 //! records of each owner. [`Owners`] only counts the exceptions, such as a record that the leader
 //! wrote for a follower.
+//!
+//! # Counting hidden keys
+//!
+//! `DBSIZE` must leave out the keys that readers do not see, and must not scan the table. A count
+//! of the values of each owner is not enough: if nodes A and B have written `x` concurrently, `x`
+//! is one key, and is hidden only while both nodes are down.
+//!
+//! So the keys are counted in groups, by the set of processes that own their values: `x` is in the
+//! group {A, B}. A group is hidden while all of its processes are. When a node goes down or
+//! returns, the table adds up the hidden groups, and visits no key. Every table counts its groups,
+//! because it can be altered to `owner_down=hide` at any time.
+//!
+//! There are too many client leases to form groups of them. So a key is in no group while a running
+//! lease owns one of its values, because readers see that key anyway. The values of ended leases do
+//! not count for the group. A key that has only such values is therefore in the group without any
+//! process, which is always hidden. When a lease ends or becomes live again, `leases.rs` moves
+//! its keys one by one.
 
 use super::leases::LeaseIndex;
 use super::{RemovedVersion, Replica};
@@ -250,7 +267,7 @@ impl<S: Store> Replica<S> {
 
 /// Counts the keys that readers do not see because their owners are down, for `DBSIZE`. The keys
 /// are grouped by the set of processes that own their values. For example, a key with siblings of
-/// nodes A and B is in the group {A, B}, and is hidden while both are down. `hidden_keys.rs`
+/// nodes A and B is in the group {A, B}, and is hidden while both are down. The overview
 /// maintains the groups.
 #[derive(Default, Debug)]
 pub(super) struct KeyGroups {
@@ -287,23 +304,6 @@ impl KeyGroups {
     }
 }
 
-// Counts the keys that readers do not see in a table with `owner_down=hide`.
-//
-// `DBSIZE` must leave these keys out, and must not scan the table. A count of the values of each
-// owner is not enough: if nodes A and B have written `x` concurrently, `x` is one key, and is
-// hidden only while both nodes are down.
-//
-// So the keys are counted in groups, by the set of processes that own their values: `x` is in the
-// group {A, B}. A group is hidden while all of its processes are. When a node goes down or
-// returns, the table adds up the hidden groups, and visits no key. Every table counts its groups,
-// because it can be altered to `owner_down=hide` at any time.
-//
-// There are too many client leases to form groups of them. So a key is in no group while a running
-// lease owns one of its values, because readers see that key anyway. The values of ended leases do
-// not count for the group. A key that has only such values is therefore in the group without any
-// process, which is always hidden. When a lease ends or becomes live again, `leases/mod.rs` moves
-// its keys one by one.
-
 /// Returns true if `owner` is a node's process, and not one of the two owner ids of a client lease.
 /// A lease has one id for the records that its client writes, and one for its internal records.
 pub(super) fn is_process(owner: Incarnation) -> bool {
@@ -318,6 +318,7 @@ pub(super) fn is_counted(key: &[u8]) -> bool {
     !key.starts_with(&LeaseId::RECORDS[..3])
 }
 
+/// Counting the hidden keys.
 impl<S: Store> Replica<S> {
     /// Updates the count of hidden keys after the store has replaced the versions `removed` of
     /// `key` by `new`. Keys are counted in groups, by the owners of their values, so the key may

@@ -8,7 +8,7 @@
 //! A write has two halves. The first changes the store. The second updates the *derived state*: the
 //! live dots, checksums, counters and indexes that the replica computes from the store. Usually the
 //! second half follows at once. In a direct transaction it waits for the commit, so that a rollback
-//! has only the store to undo. Until then the write is *pending* (see `pending.rs`).
+//! has only the store to undo. Until then the write is *pending* (see `delta.rs`).
 //!
 //! A version is *hidden* while its owner is down, in a table with `owner_down=hide`. A writer does
 //! not see hidden versions, so its write does not replace them.

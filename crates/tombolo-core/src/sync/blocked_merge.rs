@@ -1,10 +1,28 @@
-//! Reads a sync response to count what a merge would change, and changes nothing.
+//! The two kinds of sync that read a response without merging it, because the merge is blocked: a
+//! preview, and an override (rule "Siblings"). `node/blocked_merge.rs` decides when to run them.
+//!
+//! # Previews
+//!
+//! A *preview* counts what a merge would change, and changes nothing.
 //!
 //! Some tables, such as those with `merge=manual`, *block* the merge after a partition until
 //! somebody decides. An operator then needs to know what approving the merge would do, for example
 //! "adds 12 keys, deletes 3, and 2 are in conflict". The policy `larger_side_wins` needs to know
 //! whether there is any conflict. Both run an ordinary sync, and pass its response to
 //! [`PreviewSink`].
+//!
+//! # Overriding
+//!
+//! This side of a partition can *override* the other side, so that this side's data wins the merge.
+//!
+//! Suppose that an operator chooses side A, or that A wins by `larger_side_wins`. Side B has
+//! written `x` and deleted `y`. These writes are *exclusive*: only B has them. A cannot just ignore
+//! them, because the next sync would bring them.
+//!
+//! So A requests a sync from B, but does not merge it. For each key in the response, A writes its
+//! own value again, or a delete if it has none. That write is a *resolution*: it replaces B's dots,
+//! as the write that ends a conflict does. When the two sides merge afterwards, the ordinary rules
+//! give both of them A's content.
 
 use super::removals::DeadVersion;
 use crate::causality::{Dot, VersionVector};
@@ -158,18 +176,6 @@ fn contains_only<S: Store>(replica: &Replica<S>, key: &[u8], dead: &BTreeSet<Dot
     });
     contains_only
 }
-
-// Lets this side of a partition *override* the other side, so that this side's data wins the merge
-// (rule "Siblings").
-//
-// Suppose that an operator chooses side A, or that A wins by `larger_side_wins`. Side B has
-// written `x` and deleted `y`. These writes are *exclusive*: only B has them. A cannot just ignore
-// them, because the next sync would bring them.
-//
-// So A requests a sync from B, but does not merge it. For each key in the response, A writes its
-// own value again, or a delete if it has none. That write is a *resolution*: it replaces B's dots,
-// as the write that ends a conflict does. When the two sides merge afterwards, the ordinary rules
-// give both of them A's content.
 
 /// A key that the other side has written or deleted, and whose change this node has not seen.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -39,12 +39,12 @@
 //! four consumers, which are called *sinks*:
 //!
 //! - `merge.rs` merges the response into the table.
-//! - `preview.rs` only counts what a merge would change.
 //! - `estimate.rs` measures the memory that a merge would need.
-//! - `overriding.rs` finds the writes of the losing side of a partition.
+//! - `blocked_merge.rs` has two: one only counts what a merge would change, and the other finds the
+//!   writes of the losing side of a partition.
 //!
-//! All sinks use `removals.rs` to find the dead versions. `node/anti_entropy` decides when to sync,
-//! and with which peer.
+//! All sinks use `removals.rs` to find the dead versions. `node/anti_entropy.rs` decides when to
+//! sync, and with which peer.
 
 mod blocked_merge;
 mod estimate;

@@ -14,7 +14,7 @@
 //! [`Table::gc`] hides the leases whose term is over, and frees the revoked ones. Reclaiming a
 //! lease that has timed out depends on the nodes that are absent, so the driver calls
 //! [`Table::set_absent_nodes`] once a second, and [`Table::free_leases`] until that returns false.
-//! `replica/leases/reclaiming.rs` explains the rules.
+//! `replica/leases.rs` explains the rules.
 //!
 //! # Hidden records
 //!

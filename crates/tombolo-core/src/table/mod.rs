@@ -13,9 +13,9 @@
 //! 3. On A, [`Table::on_ack`] advances [`Table::acked_by_all`], and the driver replies to the
 //!    client.
 //!
-//! This file has local writes, transactions, read access and conflicts. The other methods are in
-//! `replication.rs` (ops, acknowledgements, syncs and snapshots), `leader.rs` (requests), `gc.rs`
-//! (garbage collection) and `strict.rs` (tables on the Raft log).
+//! This file has local writes, transactions, read access, conflicts and requests. The other methods
+//! are in `replication.rs` (ops, acknowledgements, syncs and snapshots), `gc.rs` (garbage
+//! collection) and `strict.rs` (tables on the Raft log).
 //!
 //! # Transactions
 //!
@@ -31,6 +31,20 @@
 //! when the caller gets the ops. A batch returns each op with its write. A direct transaction
 //! yields its ops at the commit, when they are final. Either way, the ops must be sent to every
 //! attached peer together.
+//!
+//! # Leader and followers
+//!
+//! The `Node` elects the leader, and gives the table its [`LeaderRole`]. The table uses that role
+//! for two decisions:
+//!
+//! - **Whether to execute a request.** Before the leader executes a request, it calls
+//!   [`Table::early_result`]. For example, a repeated `INCR` gets its remembered reply, and is not
+//!   executed again.
+//! - **Where ops go.** A node forwards the leader's ops to its children. In a zonal table, a node
+//!   sends its ops to another site only through that site's leader (rule "Sites").
+//!
+//! A follower without a link to the leader reaches it through other nodes. The next node on its way
+//! is its *parent*, and the follower is that node's *child*.
 //!
 //! # Terms
 //!
@@ -816,20 +830,6 @@ impl<S: Store> Table<S> {
     }
 }
 
-// The methods of [`Table`] for its leader and its followers (rule "Requests to the leader").
-//
-// The `Node` elects the leader, and gives the table its [`LeaderRole`]. The table uses that role
-// for two decisions:
-//
-// - **Whether to execute a request.** Before the leader executes a request, it calls
-//   [`Table::early_result`]. For example, a repeated `INCR` gets its remembered reply, and is not
-//   executed again.
-// - **Where ops go.** A node forwards the leader's ops to its children. In a zonal table, a node
-//   sends its ops to another site only through that site's leader (rule "Sites").
-//
-// A follower without a link to the leader reaches it through other nodes. The next node on its way
-// is its *parent*, and the follower is that node's *child*.
-
 /// The result of a request at the leader.
 #[derive(Debug)]
 pub enum ServeResult {
@@ -850,6 +850,7 @@ pub enum ServeResult {
     Stale,
 }
 
+/// The roles of leader and follower (rule "Requests to the leader").
 impl<S: Store> Table<S> {
     /// Returns true if this node may execute requests: it leads its side, has the leases of its
     /// followers, and the table is not paused.

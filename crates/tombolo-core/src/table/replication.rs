@@ -990,23 +990,22 @@ impl<S: Store> Table<S> {
     }
 }
 
-// Ops that have arrived before writes that they depend on, and wait for those writes
-// (rule "Catching up").
-//
-// Suppose that node C gets the op B.3 of a new leader, which depends on A.8 of the previous
-// leader. If C applied B.3 at once, its readers would see a state that never existed on a leader.
-// So B.3 waits here until A.8 has arrived. The table limits both the size and the duration of that
-// wait.
-//
-// An op is *in turn* once all its dependencies are applied. A waiting op is like one that is still
-// in flight: it is not acknowledged, and it is lost with its link.
-//
-// Invariant: the ops of one link leave in the order of their arrival, and the ops of one
-// transaction leave together.
-//
-// The unit that waits is a *frame*: a single op, or all ops of one transaction.
-
 /// The waiting ops, in the order of their arrival.
+///
+/// An op waits if it has arrived before writes that it depends on (rule "Catching up").
+///
+/// Suppose that node C gets the op B.3 of a new leader, which depends on A.8 of the previous
+/// leader. If C applied B.3 at once, its readers would see a state that never existed on a leader.
+/// So B.3 waits here until A.8 has arrived. The table limits both the size and the duration of that
+/// wait.
+///
+/// A waiting op is like one that is still
+/// in flight: it is not acknowledged, and it is lost with its link.
+///
+/// Invariant: the ops of one link leave in the order of their arrival, and the ops of one
+/// transaction leave together.
+///
+/// The unit that waits is a *frame*: a single op, or all ops of one transaction.
 ///
 /// Invariant: `bytes` is the total size of `frames`, and `senders` has exactly their senders.
 #[derive(Default, Debug)]

@@ -12,7 +12,7 @@
 //! | `0`, run | [`Run`] |
 //! | `1`, group | [`GroupDefinition`] |
 //! | `2`, group, generation, run | [`GroupMark`] |
-//! | [`PRODUCERS`], … | state for idempotent `XADD`: see `types/stream/producers.rs` |
+//! | [`PRODUCERS`], … | state for idempotent `XADD`: see `types/stream/mod.rs` |
 //! | `3`, group, consumer | [`ConsumerTimes`] |
 //! | `4`, group, id | [`Delivery`] |
 //! | `5`, id | [`EntryHeader`], then the fields, each after its length |

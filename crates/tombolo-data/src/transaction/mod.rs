@@ -10,9 +10,9 @@
 //! none. The methods here hide from the data types how that is achieved:
 //!
 //! - A **direct** transaction holds the table's lock, and edits the keys in place with an undo
-//!   journal ([`direct`]). This is the fast path of short commands.
+//!   journal ([`Direct`]). This is the fast path of short commands.
 //! - A **staged** transaction lists its changes ([`change_list`]), and reads them back from clones
-//!   of its keys ([`staged`]). Its commit replays the list. Long commands are staged because they
+//!   of its keys ([`Staged`]). Its commit replays the list. Long commands are staged because they
 //!   lack the lock. Proposals and the transactions of strict tables are staged because their writes
 //!   get dots only later: on the leader, or when the Raft entry is applied.
 //! - A **read-only** transaction has neither state, and its writes fail.

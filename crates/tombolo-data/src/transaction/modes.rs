@@ -1,5 +1,7 @@
-//! Direct transactions, which edit the table's keys in place. The [parent module](super) compares
-//! them with staged transactions.
+//! The two modes in which a transaction edits its keys: [`Direct`] edits them in place, and
+//! [`Staged`] edits clones. The [parent module](super) compares the two.
+//!
+//! # Direct transactions
 //!
 //! A direct transaction holds the table's lock from its first read to its commit. So it can give
 //! each write its dot at once, and store it in the key's entry. Readers of that key wait for the
@@ -15,6 +17,26 @@
 //!
 //! Invariant: a direct transaction never reads a key through [`Records`](crate::Records). It would
 //! wait for its own commit there.
+//!
+//! # Staged transactions
+//!
+//! Long commands, proposals and strict tables cannot edit the table: they lack its lock, or the
+//! right to assign dots. Such a transaction *opens* a collection by cloning it into a private map.
+//! A clone shares all pages with the table until it is edited. The code of the data types then
+//! reads and edits the clone as it would the table's own key. Each change is also appended to the
+//! [`ChangeList`], which `Writer::commit` replays. The clones serve only the transaction's own
+//! reads: they are dropped before the replay, and never become part of the table.
+//!
+//! For example, a long script runs `RPUSH q a` and `LLEN q`. The push opens `q`, and appends a
+//! change. `LLEN` applies that change to the clone, and counts. Without a later read, a change is
+//! never applied to the clone. A string needs no clone, because its last change is its state.
+//!
+//! An *attempt* is a part of the transaction that can be undone by itself. Its *savepoint* is the
+//! state at which it began.
+//!
+//! Invariant: a clone equals the stored collection plus all changes whose serial numbers are below
+//! its [`next_serial`](ClonedKey::next_serial). A rollback drops each clone that contains an undone
+//! change.
 
 use super::change_list::{CHANGE_OVERHEAD, ChangeKind, ChangeList, KeyMap, ListSavepoint};
 use super::table_writer::TableWriter;
@@ -296,26 +318,6 @@ impl<'a> Direct<'a> {
         self.restart
     }
 }
-
-// Staged transactions, which edit clones of their keys.
-//
-// Long commands, proposals and strict tables cannot edit the table: they lack its lock, or the
-// right to assign dots. Such a transaction *opens* a collection by cloning it into a private map.
-// A clone shares all pages with the table until it is edited. The code of the data types then
-// reads and edits the clone as it would the table's own key. Each change is also appended to the
-// [`ChangeList`], which `Writer::commit` replays. The clones serve only the transaction's own
-// reads: they are dropped before the replay, and never become part of the table.
-//
-// For example, a long script runs `RPUSH q a` and `LLEN q`. The push opens `q`, and appends a
-// change. `LLEN` applies that change to the clone, and counts. Without a later read, a change is
-// never applied to the clone. A string needs no clone, because its last change is its state.
-//
-// An *attempt* is a part of the transaction that can be undone by itself. Its *savepoint* is the
-// state at which it began.
-//
-// Invariant: a clone equals the stored collection plus all changes whose serial numbers are below
-// its [`next_serial`](ClonedKey::next_serial). A rollback drops each clone that contains an undone
-// change.
 
 /// Number of clones for which the map keeps its memory after a transaction.
 const KEPT_CLONES: usize = 64;

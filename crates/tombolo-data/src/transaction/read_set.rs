@@ -12,9 +12,24 @@
 //! Invariant: nodes with the same writes compute the same fingerprints. So one node can validate
 //! the reads of another.
 //!
-//! Fingerprints cannot detect a key that was created and deleted again. So `WATCH` also looks for
-//! *arrivals*: writes that may have created a watched key, or added something to it. See
-//! `watch.rs`.
+//! # `WATCH`
+//!
+//! With `WATCH`, a request is executed only if nothing has happened to some keys.
+//!
+//! The fingerprints of a [`ReadSet`] detect that a key has another value. But they miss a key that
+//! came and went. For example, a client watches the missing key `k`, and another client runs
+//! `SET k 1` and `DEL k`. The fingerprint is the same as before, yet `EXEC` must fail.
+//!
+//! A key can return to an earlier state only through an [arrival](Subject::arrival): a write that
+//! gives it a value or an element. So two nodes also look for arrivals:
+//!
+//! 1. The watcher's node counts the arrivals under watched keys among all writes that it applies
+//!    ([`Arrivals`]). At `EXEC`, [`WatchedKeys::condition`] checks these counts, and notes which
+//!    writes that check has covered.
+//! 2. The leader checks the later writes, which had not reached the watcher's node. For its own
+//!    writes it keeps [`RecentArrivals`]. If it cannot tell, the keys count as changed.
+//!
+//! [`Arrivals`] also wakes the clients that are blocked on a key, as in `BLPOP`.
 
 use crate::encoding::CollectionType;
 use crate::encoding::stream::Section;
@@ -299,23 +314,6 @@ fn watched_fingerprint(found: Option<&dyn Collection>) -> u64 {
 fn ttl_fingerprint(found: Option<&dyn Collection>) -> u64 {
     found.and_then(Collection::ttl_record).map_or(0, |ttl_record| xxh3_64(&ttl_record.to_bytes()))
 }
-
-// `WATCH`: a request is executed only if nothing has happened to some keys.
-//
-// The fingerprints of a [`ReadSet`] detect that a key has another value. But they miss a key that
-// came and went. For example, a client watches the missing key `k`, and another client runs
-// `SET k 1` and `DEL k`. The fingerprint is the same as before, yet `EXEC` must fail.
-//
-// A key can return to an earlier state only through an [arrival](Subject::arrival): a write that
-// gives it a value or an element. So two nodes also look for arrivals:
-//
-// 1. The watcher's node counts the arrivals under watched keys among all writes that it applies
-//    ([`Arrivals`]). At `EXEC`, [`WatchedKeys::condition`] checks these counts, and notes which
-//    writes that check has covered.
-// 2. The leader checks the later writes, which had not reached the watcher's node. For its own
-//    writes it keeps [`RecentArrivals`]. If it cannot tell, the keys count as changed.
-//
-// [`Arrivals`] also wakes the clients that are blocked on a key, as in `BLPOP`.
 
 /// Keys that a client of this node watches. Call [`WatchedKeys::end`] when the client is done.
 #[derive(Debug)]

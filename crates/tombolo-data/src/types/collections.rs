@@ -1,5 +1,5 @@
-//! Changes the elements of one collection. The operations of each data type, such as those in
-//! `hash.rs`, build on this module.
+//! The changes of hashes, sets, sorted sets and lists. All four build on the [`Editor`], which
+//! changes the elements of one collection. Streams use the editor too.
 //!
 //! One change of an element can take several records. For example, `HSET h f 1` after
 //! `HINCRBY h f 5` writes the field, and cancels the increment in the field's counter shard. If `h`
@@ -11,6 +11,41 @@
 //!
 //! An element's *position* is a number that keeps a small hash or set in the order of insertion.
 //! Its *rank* is its index in the collection, from 0.
+//!
+//! # Hashes
+//!
+//! Each field is a record of its own, and merges like a separate string.
+//!
+//! For example, if two nodes concurrently run `HSET h a 1` and `HSET h b 2`, the hash gets both
+//! fields. A field that is written concurrently with its delete survives, and concurrent `HINCRBY`s
+//! add up. To read a hash, use [`Transaction::elements`].
+//!
+//! # Sets
+//!
+//! Each member is a record of its own, so this is an add-wins set (an OR-Set).
+//!
+//! For example, node A runs `SREM s m` while node B runs `SADD s m`. A's delete removes only the
+//! version that A had seen, so `m` is in the merged set.
+//!
+//! In a bag table, which has several values under each key, the same methods work on those values
+//! (`bag.rs`).
+//!
+//! # Sorted sets
+//!
+//! Each member is a record whose value is its score.
+//!
+//! Of concurrent `ZADD`s the later one wins. `ZINCRBY` writes a counter shard, which is added to
+//! that score. For example, `ZADD z 10 m` and a concurrent `ZINCRBY z 1 m` give 11. The store keeps
+//! the members in the order of their scores.
+//!
+//! # Lists
+//!
+//! Each element is a record whose name is its [`ListPosition`], so concurrent pushes never
+//! overwrite each other.
+//!
+//! For example, `RPUSH l a b` and a concurrent `RPUSH l x y` merge to `a b x y` or `x y a b`, the
+//! same on every node. A pop deletes the element's record. To read a list, use
+//! [`Transaction::elements`].
 
 use super::Elements;
 use super::string::{Increment, LongDouble, float_plus, integer_plus, shown_integer};
@@ -467,18 +502,13 @@ fn detach_all<'k>(key: &'k [u8], parts: &[CollectionRecord<'_>]) -> Vec<Collecti
     parts.iter().map(|record| record.detached(key)).collect()
 }
 
-// Hashes. Each field is a record of its own, and merges like a separate string.
-//
-// For example, if two nodes concurrently run `HSET h a 1` and `HSET h b 2`, the hash gets both
-// fields. A field that is written concurrently with its delete survives, and concurrent `HINCRBY`s
-// add up. To read a hash, use [`Transaction::elements`].
-
 /// A hash that a transaction changes; from [`Transaction::hash_mut`].
 ///
 /// Each method sees the effects of the earlier calls, and can fail with the errors of any write of
 /// a [`Transaction`].
 pub struct HashMut<'t, 'a>(Editor<'t, 'a>);
 
+/// Opening a collection for changes.
 impl<'a> Transaction<'a> {
     /// Opens the hash under `key` for changes. A missing key is a hash without fields.
     ///
@@ -649,14 +679,6 @@ impl HashMut<'_, '_> {
     }
 }
 
-// Sets. Each member is a record of its own, so this is an add-wins set (an OR-Set).
-//
-// For example, node A runs `SREM s m` while node B runs `SADD s m`. A's delete removes only the
-// version that A had seen, so `m` is in the merged set.
-//
-// In a bag table, which has several values under each key, the same methods work on those values
-// (`bag.rs`).
-
 /// A set that a transaction changes; from [`Transaction::set_mut`].
 ///
 /// Each method sees the effects of the earlier calls, and can fail with the errors of any write of
@@ -698,12 +720,6 @@ impl SetMut<'_, '_> {
         }
     }
 }
-
-// Sorted sets. Each member is a record whose value is its score.
-//
-// Of concurrent `ZADD`s the later one wins. `ZINCRBY` writes a counter shard, which is added to
-// that score. For example, `ZADD z 10 m` and a concurrent `ZINCRBY z 1 m` give 11. The store keeps
-// the members in the order of their scores.
 
 /// A sorted set that a transaction changes; from [`Transaction::sorted_set_mut`].
 ///
@@ -762,13 +778,6 @@ impl SortedSetMut<'_, '_> {
         self.0.remove(member)
     }
 }
-
-// Lists. Each element is a record whose name is its [`ListPosition`], so concurrent pushes never
-// overwrite each other.
-//
-// For example, `RPUSH l a b` and a concurrent `RPUSH l x y` merge to `a b x y` or `x y a b`, the
-// same on every node. A pop deletes the element's record. To read a list, use
-// [`Transaction::elements`].
 
 /// An end of a list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
@@ -884,6 +893,7 @@ impl ListMut<'_, '_> {
     }
 }
 
+/// The ends of a list.
 impl Editor<'_, '_> {
     /// Returns the length of a list, and its element at one end.
     #[inline]

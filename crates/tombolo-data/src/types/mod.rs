@@ -1,8 +1,8 @@
 //! The data types: what a key holds, and the operations on it.
 //!
-//! Each submodule adds the operations of one type to [`Transaction`]. The collections share
-//! [`editor`], and [`keys`] has the operations on keys of any type. This file turns the records
-//! under a key into one [`Value`], and reads the elements of a collection ([`Elements`]).
+//! The submodules add the operations of particular types to [`Transaction`]. This file has what all
+//! types share. It turns the records under a key into one [`Value`], reads the elements of a
+//! collection ([`Elements`]), and has the operations on keys of any type.
 //!
 //! A key can have records of several types at once. For example, during a partition node A runs
 //! `SET k x`, and node B runs `HSET k f 1`. After the merge, both nodes have the string and the
@@ -17,6 +17,28 @@
 //! Reads are *charged* to the transaction's [`Meter`], which counts work, and *halts* the
 //! transaction at a limit, its *allowance*. An element's *rank* is its index in its collection,
 //! from 0.
+//!
+//! # Operations on keys of any type
+//!
+//! There are three kinds:
+//!
+//! - **One key:** `EXISTS`, `DEL`, `EXPIRE`, `COPY` and `RENAME`. A key may have a string,
+//!   elements, counter shards and a TTL record all at once, so each operation must handle all of
+//!   them. For example, `DEL` of a counter deletes its string, and deletes or resets each of its
+//!   shards.
+//! - **All keys:** `SCAN`, `DBSIZE`, `RANDOMKEY` and `FLUSHDB`. These include the transaction's own
+//!   writes, but no commit validates them.
+//! - **Inspecting the stored collections,** for statistics, the dashboard and notifications. Unlike
+//!   a read, this does not count as a use of the key, sees no write of the transaction, and is not
+//!   validated.
+//!
+//! The last two kinds read the store as other readers do, and readers wait for the keys that a
+//! direct transaction has edited. So these operations first turn a direct transaction into a staged
+//! one, or it would wait for its own commit.
+//!
+//! A *conflict function* is a conflict policy that is written by the application. It may decide
+//! that a key with siblings counts as deleted. The siblings then stay in the store until that
+//! decision is written.
 
 pub(crate) mod bag;
 pub(crate) mod collections;
@@ -219,6 +241,7 @@ fn show_counter<R>(
     inspect(Value::String(StringValue { entry, offset }))
 }
 
+/// Reading the value of a key.
 impl Transaction<'_> {
     /// Calls `inspect` with the value of `key`. The bytes of a string do not count towards the
     /// transaction's limit on work, so `inspect` must not read them all. Use
@@ -699,28 +722,6 @@ impl<C: Deref<Target: Collection>, M: Borrow<Meter>> Elements<C, M> {
     }
 }
 
-// Operations on keys of any type.
-//
-// The file has three sections:
-//
-// - **One key:** `EXISTS`, `DEL`, `EXPIRE`, `COPY` and `RENAME`. A key may have a string,
-//   elements, counter shards and a TTL record all at once, so each operation must handle all of
-//   them. For example, `DEL` of a counter deletes its string, and deletes or resets each of its
-//   shards.
-// - **All keys:** `SCAN`, `DBSIZE`, `RANDOMKEY` and `FLUSHDB`. These include the transaction's own
-//   writes, but no commit validates them.
-// - **Inspecting the stored collections,** for statistics, the dashboard and notifications. Unlike
-//   a read, this does not count as a use of the key, sees no write of the transaction, and is not
-//   validated.
-//
-// The last two kinds read the store as other readers do, and readers wait for the keys that a
-// direct transaction has edited. So these operations first turn a direct transaction into a staged
-// one, or it would wait for its own commit.
-//
-// A *conflict function* is a conflict policy that is written by the application. It may decide
-// that a key with siblings counts as deleted. The siblings then stay in the store until that
-// decision is written.
-
 /// The longest value that is copied without first reserving its memory with the meter, in bytes.
 const MAX_UNCHARGED_COPY_BYTES: usize = 4_096;
 
@@ -753,6 +754,7 @@ enum ScanView {
     Stored,
 }
 
+/// Operations on keys of any type.
 impl<'a> Transaction<'a> {
     // ---- One key ----
 

@@ -1,8 +1,25 @@
-//! Strings: byte values that are always written in full.
+//! Strings, which are byte values that are always written in full, and counters.
 //!
 //! A string is one record under the user's own key, so of two concurrent writes only one counts.
 //! That includes partial changes such as `APPEND` and `SETBIT`. A counter reads as a string too,
-//! with its shards added (`counter.rs`).
+//! with its shards added.
+//!
+//! # Counters
+//!
+//! A counter is a string of digits whose concurrent increments add up.
+//!
+//! `INCR` does not write the new number. It adds to this writer's [`CounterShard`], and readers add
+//! all shards to the string that was last set. For example, `k` is 5, and two sides of a partition
+//! each run `INCR k`. Each side writes only its own shard, so the merged counter is 7. Hash fields
+//! and scores use the same [`Increment`].
+//!
+//! Each increment computes two numbers: the result that Redis would give, and the number that
+//! readers will get by adding the shards. With floats these can differ. The command then sets the
+//! key to Redis's result, unless that could lose concurrent increments
+//! ([`Transaction::may_be_inexact`]).
+//!
+//! A table without collections has no shards. There an increment writes the new total as a string,
+//! and the later of two concurrent totals wins.
 
 use super::{StringValue, Value};
 use crate::encoding::{
@@ -19,6 +36,7 @@ use std::ops::{Add, Range, Sub};
 use std::time::SystemTime;
 use tombolo_core::{Incarnation, MAX_RECORD, Millis};
 
+/// Strings.
 impl Transaction<'_> {
     /// Calls `inspect` with the string under `key`, or with `None` if the key is missing.
     ///
@@ -151,21 +169,6 @@ impl Transaction<'_> {
     }
 }
 
-// Counters: strings of digits whose concurrent increments add up.
-//
-// `INCR` does not write the new number. It adds to this writer's [`CounterShard`], and readers add
-// all shards to the string that was last set. For example, `k` is 5, and two sides of a partition
-// each run `INCR k`. Each side writes only its own shard, so the merged counter is 7. Hash fields
-// and scores use the same [`Increment`].
-//
-// Each increment computes two numbers: the result that Redis would give, and the number that
-// readers will get by adding the shards. With floats these can differ. The command then sets the
-// key to Redis's result, unless that could lose concurrent increments
-// ([`Transaction::may_be_inexact`]).
-//
-// A table without collections has no shards. There an increment writes the new total as a string,
-// and the later of two concurrent totals wins.
-
 /// Returns the integer `text` plus `by`. A missing text counts as 0.
 #[inline]
 pub(crate) fn integer_plus(text: Option<&[u8]>, by: i64) -> TxResult<i64> {
@@ -199,6 +202,7 @@ struct IncrementResult<N, S> {
     expires: Option<SystemTime>,
 }
 
+/// Counters.
 impl Transaction<'_> {
     /// Adds to the 64-bit integer under `key`, which is 0 if the key is missing. The expiry stays.
     /// Returns the new number.

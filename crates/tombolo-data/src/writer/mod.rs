@@ -1,7 +1,7 @@
 //! The [`Writer`], which runs and commits transactions under the table's lock.
 //!
-//! This file has the commits. [`memory`] adds the memory limits, [`requests`] the execution of
-//! requests on the leader, and [`strict`] the Raft entries of strict tables.
+//! This file has the commits, and the execution of requests on the leader. [`memory`] adds the
+//! memory limits, and [`strict`] the Raft entries of strict tables.
 //!
 //! # Direct transactions
 //!
@@ -31,6 +31,22 @@
 //! inserts them, the elements' changes need not be replayed one by one.
 //!
 //! Invariant: nothing can fail after the first change was replayed, so a replay needs no rollback.
+//!
+//! # Requests
+//!
+//! The leader executes the requests of its followers (rule "Requests to the leader"). Strict tables
+//! use [`strict`] instead.
+//!
+//! For example, the follower B forwards `INCR k` to the leader A as a [`Call`]. A runs the call's
+//! procedure in a transaction, and commits it. The first op of that commit carries the request's id
+//! and its reply. So every node that has the write also knows that the request was executed, and a
+//! retry gets the same reply instead of a second increment.
+//!
+//! A short call runs under the table's lock, in [`Writer::serve`]. A long call takes three steps:
+//!
+//! 1. Under the lock, [`Writer::early_result`] checks that the request must be executed.
+//! 2. Without the lock, [`Call::run`] runs the procedure in an optimistic transaction.
+//! 3. Under the lock again, [`Writer::commit_request`] validates the reads and commits.
 
 pub(crate) mod memory;
 pub(crate) mod strict;
@@ -994,20 +1010,7 @@ impl<'c> LateKeys<'c> {
     }
 }
 
-// How the leader executes a request (rule "Requests to the leader"). Strict tables use `strict.rs`
-// instead.
-//
-// For example, the follower B forwards `INCR k` to the leader A as a [`Call`]. A runs the call's
-// procedure in a transaction, and commits it. The first op of that commit carries the request's id
-// and its reply. So every node that has the write also knows that the request was executed, and a
-// retry gets the same reply instead of a second increment.
-//
-// A short call runs under the table's lock, in [`Writer::serve`]. A long call takes three steps:
-//
-// 1. Under the lock, [`Writer::early_result`] checks that the request must be executed.
-// 2. Without the lock, [`Call::run`] runs the procedure in an optimistic transaction.
-// 3. Under the lock again, [`Writer::commit_request`] validates the reads and commits.
-
+/// Executing requests on the leader.
 impl<S: OpenKeys> Writer<'_, '_, S> {
     /// Executes a request under the table's lock, as [`Writer::transact`] does. So `run` must be
     /// short, must read the table only through its transaction, and may be called twice.

@@ -40,6 +40,14 @@
 //! assert_eq!(seeds.nodes()?.addresses, ["node-1.example:7381", "[fd00::2]:7381"]);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
+//!
+//! # Addresses
+//!
+//! All backends share the syntax check of a `HOST:PORT` address.
+//!
+//! Addresses come from files, flags and databases that people edit. A mistake such as
+//! `10.0.0.256:7381` or `::1:7381` would otherwise appear only later, as a failed connection.
+//! [`check_address`] refuses it at once, with an error that says what to write instead.
 
 #[cfg(feature = "dns")]
 mod dns;
@@ -248,12 +256,6 @@ impl Discovery for Static {
         Ok(self.found.clone())
     }
 }
-
-// The syntax check of a `HOST:PORT` address, which all backends share.
-//
-// Addresses come from files, flags and databases that people edit. A mistake such as
-// `10.0.0.256:7381` or `::1:7381` would otherwise appear only later, as a failed connection.
-// [`check_address`] refuses it at once, with an error that says what to write instead.
 
 /// Longest name in the DNS, in bytes.
 const MAX_NAME_BYTES: usize = 253;

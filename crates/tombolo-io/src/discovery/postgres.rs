@@ -3,6 +3,17 @@
 //! Each lookup is also a heartbeat. For example, node `n1` upserts its own row in `tombolo_nodes`
 //! with the current time, and then reads the addresses of the rows with a recent heartbeat. So the
 //! address of a node that has stopped disappears without anybody removing it.
+//!
+//! # TLS
+//!
+//! The connection is configured by `sslmode` and `sslrootcert`, as in libpq.
+//!
+//! `tokio_postgres` knows neither `sslmode=verify-full` nor `sslrootcert`. So this module takes
+//! them out of the URL, and builds a TLS connector that makes the requested check.
+//!
+//! [`TlsFactory`] is the adapter through which `tokio_postgres` uses that connector. The crate
+//! `tokio-postgres-rustls` has such an adapter too, with SCRAM channel binding, but would add seven
+//! dependencies.
 
 use super::{DiscoveredNodes, Discovery, DiscoveryError, Problem, Registration};
 use crate::timeouts::LOOKUP_TIMEOUT;
@@ -173,15 +184,6 @@ impl Discovery for Postgres {
         })
     }
 }
-
-// TLS for the connection to PostgreSQL, configured by `sslmode` and `sslrootcert` as in libpq.
-//
-// `tokio_postgres` knows neither `sslmode=verify-full` nor `sslrootcert`. So this module takes
-// them out of the URL, and builds a TLS connector that makes the requested check.
-//
-// [`TlsFactory`] is the adapter through which `tokio_postgres` uses that connector. The crate
-// `tokio-postgres-rustls` has such an adapter too, with SCRAM channel binding, but would add seven
-// dependencies.
 
 /// How the database's certificate is checked.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,6 +4,12 @@
 //! addresses too often for that, for example in Kubernetes. So [`CaVerifier`] checks only the
 //! issuer and the validity, in both directions. The CA should therefore issue certificates only to
 //! nodes.
+//!
+//! # Encryption apart from the socket
+//!
+//! The links between nodes read and write their sockets themselves. After the handshake, [`split`]
+//! therefore returns the bare socket, a [`Sealer`] that encrypts the bytes to send, and an
+//! [`Opener`] that decrypts the bytes received.
 
 use super::certificate::ParsedFiles;
 use super::{Certificate, TlsError, provider};
@@ -237,12 +243,6 @@ impl ClientCertVerifier for CaVerifier {
         self.clients.supported_verify_schemes()
     }
 }
-
-// Encryption and decryption of a TLS connection, separated from its socket.
-//
-// The links between nodes read and write their sockets themselves. After the handshake, [`split`]
-// therefore returns the bare socket, a [`Sealer`] that encrypts the bytes to send, and an
-// [`Opener`] that decrypts the bytes received.
 
 /// The most plaintext bytes in one TLS record.
 const MAX_RECORD_BYTES: usize = 16 * 1024;

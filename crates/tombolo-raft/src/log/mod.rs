@@ -1,7 +1,7 @@
 //! The storage of the Raft log: the entries, the vote and the committed id.
 //!
 //! Every write to a strict table waits for a flush of this log, so flushes are shared (group
-//! commit). An operation changes the [`contents`] in memory at once, and leaves a callback. A
+//! commit). An operation changes the [`LogContents`] in memory at once, and leaves a callback. A
 //! writer thread takes all changes since its last flush as one batch, appends the batch to the
 //! [`files`] as one *frame* (a record with a checksum), flushes it, and calls the callbacks. For
 //! example, 100 appends that arrive during one flush all go out with the next.
@@ -360,20 +360,6 @@ impl WriterShared {
     }
 }
 
-// The in-memory part of the log: an index of all entries, and a cache of the recent ones.
-//
-// An appended entry is in memory only. The writer thread takes it with the next [`Batch`], writes
-// it, and reports its location. From then on, the entry may leave the cache, and is read from its
-// file when needed.
-//
-// Sizes are measured as *weight*: the bytes of an entry's command, plus one sector for its
-// overhead.
-//
-// On disk, each batch is one *frame*, and the frames are appended to files called *segments*; see
-// `files.rs`.
-//
-// Invariant: every entry is in memory, or has a location on disk, or both.
-
 /// The size of a disk sector. Each *frame* (one flushed batch of changes) begins at a multiple of
 /// this size, so that an interrupted write cannot damage a sector of an earlier frame.
 const SECTOR: u64 = 512;
@@ -442,6 +428,16 @@ struct EntrySlot {
     entry: Option<Box<Entry>>,
 }
 
+/// The in-memory part of the log: an index of all entries, and a cache of the recent ones.
+///
+/// An appended entry is in memory only. The writer thread takes it with the next [`Batch`], writes
+/// it, and reports its location. From then on, the entry may leave the cache, and is read from its
+/// file when needed.
+///
+/// Sizes are measured as *weight*: the bytes of an entry's command, plus one sector for its
+/// overhead.
+///
+/// Invariant: every entry is in memory, or has a location on disk, or both.
 #[derive(Default)]
 struct LogContents {
     metadata: LogMetadata,

@@ -1,6 +1,6 @@
 //! The heap of huge pages: a list of arenas, and the policy for defragmenting them.
 //!
-//! An *arena* is one mapping of memory, which is divided into blocks (`arena.rs`).
+//! An [`Arena`] is one mapping of huge pages, which the allocator `dlmalloc` divides into blocks.
 //!
 //! Deleted records leave gaps, which larger records cannot use. For example, after nine of every
 //! ten keys are deleted, every huge page still has a few records, and no memory can go back to the
@@ -314,12 +314,10 @@ impl Heap {
     }
 }
 
-// An arena: one mapping of huge pages, which the allocator `dlmalloc` divides into blocks.
-//
-// Like the system's allocator, `dlmalloc` merges adjacent free blocks, and needs 8 bytes per
-// block.
-
 /// A mapping with its blocks. Dropping the arena returns its memory to the system.
+///
+/// Like the system's allocator, `dlmalloc` merges adjacent free blocks, and needs 8 bytes per
+/// block.
 pub(super) struct Arena {
     /// The allocator is boxed, because its free blocks point to it, so it must not move.
     blocks: Box<Dlmalloc<Mapping>>,

@@ -6,7 +6,7 @@
 //! map's slot arrays are allocated on huge pages of 2 MiB where the system has them, separately
 //! from the rest of the process's memory.
 //!
-//! - `arenas.rs` is that heap. It consists of arenas (`arena.rs`), which `compaction.rs` empties
+//! - `arenas.rs` is that heap. It consists of arenas, which `compaction.rs` empties
 //!   when they have become sparse.
 //! - `large.rs` allocates large records, on ordinary pages.
 //! - `pages.rs` has the system calls. In this folder, a *page* is a page of virtual memory.

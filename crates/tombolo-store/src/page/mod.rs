@@ -39,7 +39,23 @@
 //! change at their ends, so their search tries the ends first.
 //!
 //! [`row`] reads and packs single rows. [`mod@edit`] changes a page in place, and builds new pages.
-//! [`check`] validates the pages from peers and files.
+//!
+//! # Pages from peers and files
+//!
+//! The code that reads and edits pages trusts their bytes. A length that points beyond its row
+//! would make it panic, and an element in the wrong order could never be found again. So a foreign
+//! page passes two checks:
+//!
+//! - [`Page::check`] verifies the structure. After that, reading any row cannot panic.
+//! - [`Page::is_editable`] verifies what edits rely on: the elements are sorted, the hash bytes in
+//!   the directory and the flags in the header agree with them, and packing each row again gives
+//!   the same bytes.
+//!
+//! A page that passes only the first check cannot be linked into a collection as it is (*adopted*),
+//! but is still usable: its records are merged one by one.
+//!
+//! Invariant: [`check_row`] consumes the same parts of a row as `RowRef::new` and the methods of
+//! `RowRef` do. A change of the row format must change both.
 
 mod edit;
 mod row;
@@ -564,23 +580,6 @@ fn position_of(tag: u8, tags: &[u8]) -> Option<usize> {
     }
     Some(tags.len() - rest.len() + rest.iter().position(|it| *it == tag)?)
 }
-
-// Validation of pages that come from a peer or from a file.
-//
-// The code that reads and edits pages trusts their bytes. A length that points beyond its row
-// would make it panic, and an element in the wrong order could never be found again. So a foreign
-// page passes two checks:
-//
-// - [`Page::check`] verifies the structure. After that, reading any row cannot panic.
-// - [`Page::is_editable`] verifies what edits rely on: the elements are sorted, the hash bytes in
-//   the directory and the flags in the header agree with them, and packing each row again gives
-//   the same bytes.
-//
-// A page that passes only the first check cannot be linked into a collection as it is (*adopted*),
-// but is still usable: its records are merged one by one.
-//
-// Invariant: [`check_row`] consumes the same parts of a row as `RowRef::new` and the methods of
-// `RowRef` do. A change of the row format must change both.
 
 /// Returns the number of rows in `cell`, the bytes of one element, if all rows are well-formed.
 #[inline]

@@ -1,7 +1,7 @@
 //! The first half of every write: opening keys, editing them, and undoing edits.
 //!
 //! For example, `HSET h f 1 g 2` opens `h`, replaces the row of `f`, and replaces the row of `g`.
-//! The commit (`commit.rs`) then updates the table's totals, and lets readers see both rows at
+//! The commit (`mod.rs`) then updates the table's totals, and lets readers see both rows at
 //! once. A peer's op, a sync and garbage collection take the same path. Outside of a batch,
 //! dropping the [`StoreCursor`] commits.
 //!

@@ -2,9 +2,9 @@
 //!
 //! Every change takes the same three steps, whether it comes from a client, a peer's op, a sync or
 //! garbage collection: open the key, edit it, and commit. `edit.rs` has the first two steps and is
-//! the place to start reading. `commit.rs` makes the edits visible to readers.
+//! the place to start reading.
 //!
-//! This file has the rest of the `Store` trait:
+//! This file has the commit (see below), and the rest of the `Store` trait:
 //!
 //! - **Queries about collections.** The core does not know how records form a collection, so it
 //!   asks the store, for example whether a range tombstone has deleted a record.
@@ -15,6 +15,48 @@
 //! Invariant: queries and walks include the uncommitted edits of the current *batch*, the group of
 //! changes that readers will see at once. A key that the writer is editing is *open*, and its edits
 //! are not in the hash map yet. Queries and walks therefore read such a key from its `OpenKey`.
+//!
+//! # The commit
+//!
+//! The commit makes the edits of the open keys visible to readers, and updates the table's totals.
+//!
+//! The *totals* are the table's counts of keys and bytes. A key's entry in the map is
+//! *busy* while it has a mark that makes readers wait. A *short* batch has few changes and may make
+//! readers wait, and a *long* batch must not.
+//!
+//! A commit of one key is a single step: the map gets the key's new entry, or the key's collection
+//! stops being busy.
+//!
+//! Several keys must change atomically, although the map changes one slot at a time. Suppose that a
+//! batch sets the strings `a` and `b`. No reader may see the new `a` and then the old `b`. There
+//! are two mechanisms for this.
+//!
+//! **Busy marks** serve short batches and direct transactions. The commit marks the strings of `a`
+//! and `b` as busy, as open collections already are. It clears the marks once all keys have their
+//! new content. Readers wait meanwhile.
+//!
+//! **Pending entries** serve long batches, for which readers must not wait. All batches of a table
+//! without collections count as long.
+//!
+//! 1. The map gets a *pending* entry for `a` and for `b`. Each has the old entry, the new entry,
+//!    and a flag that tells readers which of the two to use.
+//! 2. One atomic store sets the flag, which all pending entries of the batch share.
+//! 3. The new entries replace the pending ones.
+//!
+//! Pending entries cost a third more than busy marks. A short batch uses a pending entry only for a
+//! key that gains a collection, or whose collection had to be copied because a reader still has a
+//! reference to it.
+//!
+//! Invariant: a reader that has seen one change of a batch sees all of its changes from then on.
+//!
+//! ## Bags
+//!
+//! In a *bag*, a key has several values, its *objects*, which a separate index lists
+//! (`collections/bag.rs`). A reader must not find an object in the map and miss it in the bag
+//! index, or the reverse. So the writer locks the index before a change becomes visible in the map,
+//! and unlocks it once the index has the change too. A large batch would block readers for long.
+//! Its changes are therefore applied to a copy of the index beforehand, and the commit only swaps
+//! the copy in.
 
 mod edit;
 
@@ -730,53 +772,11 @@ fn walk_string(string: Option<&Record>, visit: &mut Visitor<'_>) {
     versions.for_each(|version| visit(version.key(), version.entry()));
 }
 
-// The second half of every write: makes the edits of the open keys visible to readers, and updates
-// the table's totals.
-//
-// The *open* keys are those that the writer has opened for editing since the last commit
-// (`edit.rs`). The *totals* are the table's counts of keys and bytes. A key's entry in the map is
-// *busy* while it has a mark that makes readers wait. A *batch* is a group of changes that readers
-// see at once. A *short* batch has few changes and may make readers wait, and a *long* batch must
-// not.
-//
-// A commit of one key is a single step: the map gets the key's new entry, or the key's collection
-// stops being busy.
-//
-// Several keys must change atomically, although the map changes one slot at a time. Suppose that a
-// batch sets the strings `a` and `b`. No reader may see the new `a` and then the old `b`. There
-// are two mechanisms for this.
-//
-// **Busy marks** serve short batches and direct transactions. The commit marks the strings of `a`
-// and `b` as busy, as open collections already are. It clears the marks once all keys have their
-// new content. Readers wait meanwhile.
-//
-// **Pending entries** serve long batches, for which readers must not wait. All batches of a table
-// without collections count as long.
-//
-// 1. The map gets a *pending* entry for `a` and for `b`. Each has the old entry, the new entry,
-//    and a flag that tells readers which of the two to use.
-// 2. One atomic store sets the flag, which all pending entries of the batch share.
-// 3. The new entries replace the pending ones.
-//
-// Pending entries cost a third more than busy marks. A short batch uses a pending entry only for a
-// key that gains a collection, or whose collection had to be copied because a reader still has a
-// reference to it.
-//
-// Invariant: a reader that has seen one change of a batch sees all of its changes from then on.
-//
-// # Bags
-//
-// In a *bag*, a key has several values, its *objects*, which a separate index lists
-// (`collections/bag.rs`). A reader must not find an object in the map and miss it in the bag
-// index, or the reverse. So the writer locks the index before a change becomes visible in the map,
-// and unlocks it once the index has the change too. A large batch would block readers for long.
-// Its changes are therefore applied to a copy of the index beforehand, and the commit only swaps
-// the copy in.
-
 /// Approximate bytes that one object (value) of a bag takes in the bag's index, in addition to the
 /// value itself and three copies of its record's key.
 const INDEX_OVERHEAD: usize = 60;
 
+/// The commit.
 impl ConcurrentStore {
     /// Makes all edits since the last commit visible, and ends the batch if there is one.
     pub(crate) fn commit_open_keys(&mut self) {

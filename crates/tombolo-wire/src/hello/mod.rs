@@ -26,9 +26,10 @@
 //! [`Handshake::Sealed`]. The keys do not authenticate the other end, so a man in the middle could
 //! exchange keys with each side.
 //!
-//! The proofs prevent that attack. A proof is a keyed hash over the hello and the welcome, and so
-//! over both keys. The two sides agree only if they have seen the same keys. The key of the hash is
-//! the secret, which is never sent. The dialer proves itself first, so that an attacker who merely
+//! The proofs prevent that attack. A proof is an HMAC of the handshake's *transcript*, which is the
+//! hello and the welcome, and so covers both keys. The two sides agree only if they have seen the
+//! same keys, and a recorded proof is useless on another connection. The key of the HMAC is the
+//! secret, which is never sent. The dialer proves itself first, so that an attacker who merely
 //! connects gets nothing to test guesses against. A node reveals the other nodes of its cluster
 //! only after the other side has proved that it knows a secret.
 //!
@@ -604,12 +605,6 @@ fn read_refusal(reader: &mut FieldReader<'_>) -> DecodeResult<Refusal> {
         other => return Err(reader.unknown("reason", other)),
     })
 }
-
-// Proofs that a node knows the cluster's secret, without sending the secret.
-//
-// A proof is an HMAC of the handshake's *transcript*, the content of its first two messages, with
-// the secret as the key. The transcript includes the keys that both sides have chosen for this
-// connection, so a recorded proof is useless on another connection.
 
 /// The cost parameters of Argon2 in [`Secret::stretched`]: KiB of memory, and number of passes.
 /// With these, a processor can try only a few dozen guesses of a secret per second. OWASP

@@ -33,6 +33,41 @@
 //! leader's writes have arrived. There are two exceptions. For a *flapping* peer, whose links keep
 //! breaking, a leader waits only [`FLAPPING_PEER_TIMEOUT`]. And the election may skip unresponsive
 //! peers (see `mod.rs`).
+//!
+//! # Merging peers
+//!
+//! A peer is kept out of the election until it has nearly caught up ([`PeerMerges`]).
+//!
+//! A *side* is a group of nodes that have elected a leader together, for example while a network
+//! partition separated them from the other nodes.
+//!
+//! A leader executes nothing until it has the writes of all nodes that follow it. Suppose that node
+//! A was cut off while B and C took a gigabyte of writes. A has the lowest name, so it leads any
+//! group that it is part of. If A joined the election as soon as its links were back, B and C would
+//! take no write until the gigabyte had reached A.
+//!
+//! Every new peer therefore begins as a *merging peer*. The two nodes exchange ops and syncs, but
+//! no routes, so each side keeps the leader that it had. A node sends [`AtomicMessage::CaughtUp`]
+//! when it has completed a sync with the peer, and the other nodes of its side have reported the
+//! same writes. Once both nodes have sent that message, each is a *merged peer* of the other, and
+//! they elect one leader. The syncs of that election only carry the last few writes.
+//!
+//! Until then, a side goes on executing requests, with two exceptions. In both, the side would only
+//! add a second leader, and serve data that it knows to be outdated:
+//!
+//! - **A side that is merely behind waits.** Such a side has no write that the peer lacks, like A
+//!   in the example, unless a client wrote to A. If the side that is behind has more nodes than the
+//!   other side, it waits for half a second at most, which is enough for a small merge.
+//! - **A copy that was not open when the link came up waits,** because it has never had a leader.
+//!
+//! Both waits end once the node has merged with any side that executes requests. The node may even
+//! lead that side, so a slow merge with a third node must not stop the node.
+//!
+//! If a node waits for the merge while the peer goes on executing, the node *defers* to the peer,
+//! and says so with [`AtomicMessage::Defer`]. The peer then need not wait, and may count the node
+//! for its majority.
+//!
+//! Invariant: a leader never waits for the transfer to a node that is merely behind it.
 
 use crate::causality::VersionVector;
 use crate::id::{Incarnation, NodeId};
@@ -59,7 +94,7 @@ pub(crate) struct ElectionInput<'a> {
     /// lead.
     pub(crate) priority: Option<LeaderPriority>,
     /// The linked peers that take part in the election. They replicate the table, and have caught
-    /// up with this node (see `merging.rs`). In a zonal table, they are also in this node's site.
+    /// up with this node (see [`PeerMerges`]). In a zonal table, they are also in this node's site.
     pub(crate) peers: &'a BTreeSet<Incarnation>,
     /// The peers whose links keep breaking.
     pub(crate) flapping: &'a BTreeSet<Incarnation>,
@@ -484,40 +519,6 @@ fn take_uninformed(
     informed.retain(|peer| peers.contains(peer));
     peers.iter().copied().filter(|peer| informed.insert(*peer)).collect()
 }
-
-// Keeps a peer out of the choice of a table's leader until the peer has nearly caught up
-// (rule "Choosing a leader").
-//
-// A *side* is a group of nodes that have elected a leader together, for example while a network
-// partition separated them from the other nodes.
-//
-// A leader executes nothing until it has the writes of all nodes that follow it. Suppose that node
-// A was cut off while B and C took a gigabyte of writes. A has the lowest name, so it leads any
-// group that it is part of. If A joined the election as soon as its links were back, B and C would
-// take no write until the gigabyte had reached A.
-//
-// Every new peer therefore begins as a *merging peer*. The two nodes exchange ops and syncs, but
-// no routes, so each side keeps the leader that it had. A node sends [`AtomicMessage::CaughtUp`]
-// when it has completed a sync with the peer, and the other nodes of its side have reported the
-// same writes. Once both nodes have sent that message, each is a *merged peer* of the other, and
-// they elect one leader. The syncs of that election only carry the last few writes.
-//
-// Until then, a side goes on executing requests, with two exceptions. In both, the side would only
-// add a second leader, and serve data that it knows to be outdated:
-//
-// - **A side that is merely behind waits.** Such a side has no write that the peer lacks, like A
-//   in the example, unless a client wrote to A. If the side that is behind has more nodes than the
-//   other side, it waits for half a second at most, which is enough for a small merge.
-// - **A copy that was not open when the link came up waits,** because it has never had a leader.
-//
-// Both waits end once the node has merged with any side that executes requests. The node may even
-// lead that side, so a slow merge with a third node must not stop the node.
-//
-// If a node waits for the merge while the peer goes on executing, the node *defers* to the peer,
-// and says so with [`AtomicMessage::Defer`]. The peer then need not wait, and may count the node
-// for its majority.
-//
-// Invariant: a leader never waits for the transfer to a node that is merely behind it.
 
 /// The messages that a step produces, each with its receiver.
 pub(crate) type Outbox = Vec<(Incarnation, AtomicMessage)>;

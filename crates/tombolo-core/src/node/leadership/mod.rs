@@ -13,9 +13,9 @@
 //! Each table has a [`TableLeadership`], which connects three state machines with the links and the
 //! table:
 //!
-//! - `merging.rs` keeps a new peer out of the election until it has nearly caught up.
-//! - `election.rs` chooses the leader, and passes leases up the tree of routes.
-//! - `requests.rs` sends this node's requests, and repeats them safely.
+//! - [`PeerMerges`] keeps a new peer out of the election until it has nearly caught up.
+//! - [`Election`] chooses the leader, and passes leases up the tree of routes.
+//! - [`Requests`] sends this node's requests, and repeats them safely.
 //!
 //! A new peer is called *merging* until it and this node have caught up with each other. Meanwhile
 //! each *side* of a partition may keep its own leader. A node *defers* if it executes no requests
@@ -547,7 +547,7 @@ impl TableLeadership {
     }
 
     /// The peers that take part in this node's election: those that have caught up with this node
-    /// (see `merging.rs`), except for the peers in other sites if the table is zonal.
+    /// (see [`PeerMerges`]), except for the peers in other sites if the table is zonal.
     fn side(&self, cx: &Context<impl TableHost>) -> BTreeSet<Incarnation> {
         self.merges
             .merged()
@@ -558,7 +558,7 @@ impl TableLeadership {
     }
 
     /// Registers new peers, and advances the merge with each peer that has not caught up yet. Only
-    /// after that merge does a peer take part in the election (see `merging.rs`).
+    /// after that merge does a peer take part in the election (see [`PeerMerges`]).
     fn advance_merges(
         &mut self,
         cx: &mut Context<impl TableHost>,

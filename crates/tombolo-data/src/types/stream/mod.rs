@@ -17,7 +17,26 @@
 //! entries left are [compacted](StreamMut::compact_runs).
 //!
 //! This file reads ([`Stream`]) and changes ([`StreamMut`]) the entries. [`groups`] has the
-//! consumer groups, [`producers`] the idempotent `XADD`, and `encoding/stream.rs` the records.
+//! consumer groups, and `encoding/stream.rs` the records.
+//!
+//! # Idempotent `XADD`
+//!
+//! This is the option `IDMP` of Redis.
+//!
+//! A producer that gets no reply sends its message again, which would add a second entry. So the
+//! producer names each message, and the stream remembers the names for a while. For example, a
+//! second `XADD s IDMP p 1 * f a` adds nothing, and returns the id of the first entry.
+//!
+//! The state is stored in these records of the stream:
+//!
+//! | name, after [`PRODUCERS`] | value |
+//! |---|---|
+//! | `0` | [`DedupLimits`] |
+//! | `1` | the numbers of added and of repeated messages |
+//! | `2`, producer, message | the id of the entry |
+//! | `3`, producer, id | the name of the message |
+//!
+//! Each message has two records: one to find it by name, and one to forget the oldest first.
 
 mod groups;
 
@@ -941,23 +960,6 @@ fn removable(stream: &Stream, keep: Keep, limit: usize, references: References) 
     ids.filter(|id| !groups.iter().any(|group| group.needs(*id))).take(excess.min(limit)).collect()
 }
 
-// Idempotent `XADD` (the option `IDMP` of Redis).
-//
-// A producer that gets no reply sends its message again, which would add a second entry. So the
-// producer names each message, and the stream remembers the names for a while. For example, a
-// second `XADD s IDMP p 1 * f a` adds nothing, and returns the id of the first entry.
-//
-// The state is stored in these records of the stream:
-//
-// | name, after [`PRODUCERS`] | value |
-// |---|---|
-// | `0` | [`DedupLimits`] |
-// | `1` | the numbers of added and of repeated messages |
-// | `2`, producer, message | the id of the entry |
-// | `3`, producer, id | the name of the message |
-//
-// Each message has two records: one to find it by name, and one to forget the oldest first.
-
 const SETTINGS: u8 = 0;
 const COUNTS: u8 = 1;
 const BY_NAME: u8 = 2;
@@ -1022,6 +1024,7 @@ fn producer_of(name: &[u8]) -> &[u8] {
     name.get(PRODUCERS.len() + 5..name.len().saturating_sub(16)).unwrap_or_default()
 }
 
+/// Idempotent `XADD`.
 impl Stream {
     /// Returns the names of a message's records, given its `BY_ID` record.
     fn records_of_message(&self, record: &Element<'_>) -> impl Iterator<Item = Vec<u8>> + use<> {
@@ -1075,6 +1078,7 @@ impl Stream {
     }
 }
 
+/// Idempotent `XADD`.
 impl StreamMut<'_, '_> {
     /// Calls `add` to add the entry of a message, unless the stream remembers the message. Returns
     /// the id of the entry, and true if it is new.
