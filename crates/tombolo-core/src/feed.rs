@@ -11,7 +11,7 @@
 //!   *sweep*, the background scan for expired values, removes the value. If a watcher cannot wait
 //!   for that, the `Delete` is published [on time](Feed::publish_expiries).
 //! - **Owners.** With `owner_down=hide`, records are hidden and shown as their owner goes down and
-//!   returns. Such an owner has *turned*. The feed finds its records by a scan in short steps.
+//!   returns. Such an owner has *toggled*. The feed finds its records by a scan in short steps.
 //!
 //! A transaction that carries keyspace notifications first puts a special record, the *bracket*,
 //! and deletes it after its last write. Watchers attribute the changes in between to the
@@ -46,7 +46,7 @@
 use crate::client_lease::LeaseId;
 use crate::entry::Entry;
 use crate::id::Incarnation;
-use crate::replica::{Replica, TurnedLeases};
+use crate::replica::{Replica, ToggledLeases};
 use crate::store::{Store, WalkCursor};
 use crate::time::Millis;
 use crate::timeouts::{EXPIRY_LOOKAHEAD, EXPIRY_REFILL_MARGIN};
@@ -145,14 +145,14 @@ struct ActiveFeed {
     taken: u64,
     /// The owners that went up or down, so that their records became visible or hidden. The current
     /// scan of the table looks for those records, to publish a change for each.
-    turned: BTreeSet<Incarnation>,
-    /// The owners that went up or down while the scan for `turned` was under way. They wait for the
-    /// next scan, because restarting the current scan would publish its changes twice.
-    turned_next: BTreeSet<Incarnation>,
-    /// The position at which the scan for the records of the owners in `turned` continues. `None`
+    toggled: BTreeSet<Incarnation>,
+    /// The owners that went up or down while the scan for `toggled` was under way. They wait for
+    /// the next scan, because restarting the current scan would publish its changes twice.
+    toggled_next: BTreeSet<Incarnation>,
+    /// The position at which the scan for the records of the owners in `toggled` continues. `None`
     /// when the scan is complete.
     next: Option<WalkCursor>,
-    /// The keys that the scan for the owners in `turned` has found, and whose changes are still to
+    /// The keys that the scan for the owners in `toggled` has found, and whose changes are still to
     /// be published. Each key comes with the kind of change to publish if the key has a visible
     /// value.
     due: Vec<(Box<[u8]>, ChangeKind)>,
@@ -348,8 +348,8 @@ impl Feed {
             if let Some(hash) = self.expiries().and_then(|all| all.next_hash(replica.time())) {
                 self.announce_fields(&hash, replica.time(), replica);
             }
-            let turned = self.expiries().and_then(|all| all.take_turned(replica.time()));
-            let Some(((at, key), is_announced)) = turned else { return false };
+            let next = self.expiries().and_then(|all| all.take_visibility_change(replica.time()));
+            let Some(((at, key), is_announced)) = next else { return false };
             if replica.hides_owners() && self.is_deadline_hidden(&key, at, replica) {
                 continue;
             }
@@ -382,7 +382,7 @@ impl Feed {
     ) -> bool {
         let owner = entry.as_ref().owner();
         let is_scanned =
-            |it: &ActiveFeed| it.turned.contains(&owner) || it.turned_next.contains(&owner);
+            |it: &ActiveFeed| it.toggled.contains(&owner) || it.toggled_next.contains(&owner);
         replica.hides(owner)
             && replica.is_key_settled(key, owner)
             && !self.active.as_deref().is_some_and(is_scanned)
@@ -552,25 +552,25 @@ impl Feed {
         }
     }
 
-    /// Publishes how `key` has changed for readers because the client leases in `turned` have ended
-    /// or become live again. Returns the size of the published changes in bytes.
+    /// Publishes how `key` has changed for readers because the client leases in `toggled` have
+    /// ended or become live again. Returns the size of the published changes in bytes.
     ///
     /// A lease may have ended and become live again since the last call for this key. A client may
     /// have cached the key as missing in between, so watchers get both changes.
-    pub fn on_turned_leases<S: Store>(
+    pub fn on_toggled_leases<S: Store>(
         &mut self,
         key: &[u8],
-        turned: &TurnedLeases,
+        toggled: &ToggledLeases,
         replica: &Replica<S>,
     ) -> usize {
-        let is_news = !turned.is_empty() && replica.hides_owners();
+        let is_news = !toggled.is_empty() && replica.hides_owners();
         let Some(active) = self.active.as_deref().filter(|_| is_news) else { return 0 };
         let values = replica.values(key);
         let time = replica.change_time();
         let mut before = Vec::new();
         let mut between = Vec::new();
         for entry in &values {
-            let (is_before, is_between) = match turned.get(&entry.as_ref().owner()) {
+            let (is_before, is_between) = match toggled.get(&entry.as_ref().owner()) {
                 // The lease was live when watchers last heard of this key, so they know this value.
                 // That is true even if the value has expired since, unless the feed has published
                 // the expiry.
@@ -590,11 +590,11 @@ impl Feed {
         bytes
     }
 
-    /// Schedules a scan for the records of the owners `turned`, which have gone down or come back.
+    /// Schedules a scan for the records of the owners `toggled`, which have gone down or come back.
     /// [`Feed::publish_owner_changes`] then publishes a change for each of those records.
-    pub fn on_owners(&mut self, turned: BTreeSet<Incarnation>) {
-        if let Some(active) = self.active.as_mut().filter(|_| !turned.is_empty()) {
-            active.turned_next.extend(turned);
+    pub fn on_owners(&mut self, toggled: BTreeSet<Incarnation>) {
+        if let Some(active) = self.active.as_mut().filter(|_| !toggled.is_empty()) {
+            active.toggled_next.extend(toggled);
             active.begin_next_scan();
         }
     }
@@ -672,12 +672,12 @@ impl ActiveFeed {
         self.expiries.as_ref().zip(expires).is_some_and(|(all, at)| all.was_published(at, key))
     }
 
-    /// Begins a scan for the records of the owners in `turned_next`, which have gone up or down.
+    /// Begins a scan for the records of the owners in `toggled_next`, which have gone up or down.
     /// Does nothing until the previous scan is complete, and all keys that it found are published.
     fn begin_next_scan(&mut self) {
         if self.next.is_none() && self.due.is_empty() {
-            self.turned = core::mem::take(&mut self.turned_next);
-            self.next = (!self.turned.is_empty()).then_some(WalkCursor::START);
+            self.toggled = core::mem::take(&mut self.toggled_next);
+            self.next = (!self.toggled.is_empty()).then_some(WalkCursor::START);
         }
     }
 
@@ -689,18 +689,18 @@ impl ActiveFeed {
         let next = replica.store().walk(from, &mut |key, entry| {
             // The entries of one key are visited one after the other.
             let is_new = found.last().is_none_or(|(last, _)| **last != *key);
-            let has_turned = entry.value.is_some() && self.turned.contains(&entry.owner());
-            if is_new && has_turned && !self.was_expiry_published(key, entry.expires) {
+            let has_toggled = entry.value.is_some() && self.toggled.contains(&entry.owner());
+            if is_new && has_toggled && !self.was_expiry_published(key, entry.expires) {
                 found.push((key.into(), ChangeKind::Shown));
             }
         });
         self.next = next;
         self.due = found;
-        let ActiveFeed { turned, due, .. } = self;
+        let ActiveFeed { toggled, due, .. } = self;
         for (key, shows) in due {
             let values = replica.values(key);
             let stays =
-                shown(&values, replica).iter().all(|it| !turned.contains(&it.as_ref().owner()));
+                shown(&values, replica).iter().all(|it| !toggled.contains(&it.as_ref().owner()));
             // An owner went down, but another owner has the same value, so readers see nothing new.
             // Publish `Update` instead of `Shown`.
             if stays && !differ(&values.iter().collect::<Vec<_>>()) {
@@ -974,7 +974,7 @@ impl ExpiryIndex {
     /// Takes the next value whose visibility has changed by `now`: it has expired, or is visible
     /// again because the clock was set back. Returns its expiry time and key. The flag is true for
     /// a hash field whose keyspace notification was published earlier.
-    fn take_turned(&mut self, now: Millis) -> Option<(ExpiryItem, bool)> {
+    fn take_visibility_change(&mut self, now: Millis) -> Option<(ExpiryItem, bool)> {
         if self.next().is_some_and(|at| at <= now) {
             let (item, is_announced) = self.waiting.pop_first()?;
             self.unlist_field(&item);

@@ -427,9 +427,9 @@ pub trait Store {
     /// Restricts readers to the records of these owners; `None` lets them see all records. This
     /// affects only concurrent readers. The other methods of this trait still return all records.
     ///
-    /// `turned` lists the owners that have changed between visible and hidden since the last call.
+    /// `toggled` lists the owners that have changed between visible and hidden since the last call.
     /// In a batch, the change takes effect at the commit.
-    fn show_owners(&mut self, _owners: Option<&VisibleOwners>, _turned: &[Incarnation]) {}
+    fn show_owners(&mut self, _owners: Option<&VisibleOwners>, _toggled: &[Incarnation]) {}
 
     /// Tells concurrent readers how many keys they do not see, because all values of those keys
     /// belong to processes that are down or to client leases that have ended. `None` while the

@@ -378,8 +378,8 @@ impl Store for SimStore {
         self.production.show_hidden_keys(count);
     }
 
-    fn show_owners(&mut self, owners: Option<&VisibleOwners>, turned: &[Incarnation]) {
-        self.production.show_owners(owners, turned);
+    fn show_owners(&mut self, owners: Option<&VisibleOwners>, toggled: &[Incarnation]) {
+        self.production.show_owners(owners, toggled);
     }
 
     fn show_catching_up(&mut self, is_catching_up: bool) {

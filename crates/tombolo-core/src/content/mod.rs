@@ -210,15 +210,15 @@ impl<S: Store> TableContent<S> {
 
     /// Hides the records of all owners that are not `up`. See [`Replica::set_owners`].
     pub fn set_owners(&mut self, up: Option<BTreeSet<Incarnation>>) {
-        let turned = self.replica.set_owners(up);
+        let toggled = self.replica.set_owners(up);
         // If an owner has come back, this node may have reclaimed its records while it was down.
         // Request the sync that restores them, because no new link may come up to trigger that
         // sync.
-        if !self.replica.reclaimed().is_empty() && turned.iter().any(|it| !self.replica.hides(*it))
+        if !self.replica.reclaimed().is_empty() && toggled.iter().any(|it| !self.replica.hides(*it))
         {
             self.request_reclaimed();
         }
-        self.feed.on_owners(turned);
+        self.feed.on_owners(toggled);
     }
 
     /// Returns the next keys whose siblings can be resolved. See [`Conflicts::resolvable`].
@@ -693,8 +693,8 @@ impl<S: Store> TableContent<S> {
     /// again. Returns the size of the events in bytes.
     #[inline(never)]
     fn settle_key(&mut self, key: &[u8]) -> usize {
-        let turned = self.replica.settle_key(key);
-        self.feed.on_turned_leases(key, &turned, &self.replica)
+        let toggled = self.replica.settle_key(key);
+        self.feed.on_toggled_leases(key, &toggled, &self.replica)
     }
 
     /// When a client lease ends or becomes live again, watchers need an event for each of its keys.

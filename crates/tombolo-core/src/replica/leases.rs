@@ -27,18 +27,18 @@
 //!
 //! # Ending and returning
 //!
-//! A lease *turns* when it ends, or *returns*, which means that it becomes live again. Readers see
-//! a turn at once, because the store gets a new snapshot of the visible owners. But watchers need
-//! one event for each key, and `DBSIZE` needs the number of hidden keys. A lease may have a million
-//! keys, so the events and the count are updated key by key, in short steps. A key is *settled*
-//! once its event is published and the count includes the turn.
+//! A lease *toggles* when it ends, or *returns*, which means that it becomes live again. Readers
+//! see a toggle at once, because the store gets a new snapshot of the visible owners. But watchers
+//! need one event for each key, and `DBSIZE` needs the number of hidden keys. A lease may have a
+//! million keys, so the events and the count are updated key by key, in short steps. A key is
+//! *settled* once its event is published and the count includes the toggle.
 //!
 //! Suppose that a client sends `REVOKE` for the lease of `k`, and at once `SET k y`. A subscriber
 //! must get `expired` and then `set`, although the steps may not have reached `k`. So every change
 //! of a key settles that key first.
 //!
-//! Invariant: a key is settled if `IndexedKey::settled_turns` equals `LeaseState::turns` for each
-//! lease that has a value under the key. All keys of a lease are settled, unless
+//! Invariant: a key is settled if `IndexedKey::settled_toggles` equals `LeaseState::toggles` for
+//! each lease that has a value under the key. All keys of a lease are settled, unless
 //! `LeaseIndex::unsettled` lists the lease.
 //!
 //! # Freeing ended leases
@@ -238,7 +238,7 @@ struct LeaseState {
     bookkeeping: usize,
     /// The number of times that the lease has become live or stopped being live. It is odd while
     /// the lease is live.
-    turns: u32,
+    toggles: u32,
     /// True if a grant or a term has arrived since the phase was computed, or a record that found
     /// no grant.
     has_arrival: bool,
@@ -257,10 +257,10 @@ struct LeaseState {
 struct IndexedKey {
     /// Number of the lease's values under the key. Concurrent writes make it more than 1.
     values: u32,
-    /// The value of `LeaseState::turns` when this key was last *settled*: counted as hidden or
+    /// The value of `LeaseState::toggles` when this key was last *settled*: counted as hidden or
     /// visible, and published to watchers. If the two numbers differ, the lease has ended or become
     /// live since then.
-    settled_turns: u32,
+    settled_toggles: u32,
 }
 
 impl LeaseIndex {
@@ -276,7 +276,7 @@ impl LeaseIndex {
             state.records += 1;
             self.hidden_values += usize::from(state.phase != LeasePhase::Live);
             self.waiting_values += usize::from(state.phase == LeasePhase::Waiting);
-            let new = IndexedKey { values: 0, settled_turns: state.turns };
+            let new = IndexedKey { values: 0, settled_toggles: state.toggles };
             self.keys.entry((id, key.into())).or_insert(new).values += 1;
         } else {
             state.bookkeeping += 1;
@@ -302,7 +302,7 @@ impl LeaseIndex {
             self.waiting_values -= usize::from(state.phase == LeasePhase::Waiting);
             let position = (id, key.into());
             let indexed = self.keys.get_mut(&position).expect("a stored record was indexed");
-            debug_assert_eq!(indexed.settled_turns, state.turns, "a key is settled first");
+            debug_assert_eq!(indexed.settled_toggles, state.toggles, "a key is settled first");
             indexed.values -= 1;
             if indexed.values == 0 {
                 self.keys.remove(&position);
@@ -323,7 +323,7 @@ impl LeaseIndex {
         self.reclaiming.begin_generation();
     }
 
-    /// Puts a lease into the queue of `phase`. Returns true if the lease has *turned*, which means
+    /// Puts a lease into the queue of `phase`. Returns true if the lease has *toggled*, which means
     /// that it has become live or has stopped being live.
     fn move_to(&mut self, id: LeaseId, phase: LeasePhase, order: u64) -> bool {
         let Some(state) = self.leases.get_mut(&id) else { return false };
@@ -335,11 +335,11 @@ impl LeaseIndex {
         let waiting = |phase| if phase == LeasePhase::Waiting { state.records } else { 0 };
         self.waiting_values = self.waiting_values + waiting(phase) - waiting(state.phase);
         let is_live = phase == LeasePhase::Live;
-        let has_turned = is_live != (state.phase == LeasePhase::Live);
+        let has_toggled = is_live != (state.phase == LeasePhase::Live);
         state.phase = phase;
         state.order = order;
-        if has_turned {
-            state.turns = state.turns.wrapping_add(1);
+        if has_toggled {
+            state.toggles = state.toggles.wrapping_add(1);
             match is_live {
                 true => self.hidden_values -= state.records,
                 false => self.hidden_values += state.records,
@@ -349,7 +349,7 @@ impl LeaseIndex {
                 self.unsettled.insert(id, Box::default());
             }
         }
-        has_turned
+        has_toggled
     }
 
     /// Returns the leases in `phase`, each with its `LeaseState::order`, sorted by that number.
@@ -566,7 +566,7 @@ impl<S: Store> Replica<S> {
     pub fn refresh_leases(&mut self) -> Vec<LeaseId> {
         let mut changed = core::mem::take(&mut self.owners.leases.changed);
         changed.retain(|id| self.refresh_lease(*id));
-        self.show_turned_leases(&changed);
+        self.show_toggled_leases(&changed);
         changed
     }
 
@@ -581,7 +581,7 @@ impl<S: Store> Replica<S> {
         let mut due: Vec<LeaseId> = over.chain(back).take(limit).map(|(_, id)| id).collect();
         let is_full = due.len() == limit;
         due.retain(|id| self.refresh_lease(*id));
-        self.show_turned_leases(&due);
+        self.show_toggled_leases(&due);
         is_full
     }
 
@@ -632,11 +632,11 @@ impl<S: Store> Replica<S> {
             (_, LeasePhase::Incomplete) if state.order > 0 => (state.phase, state.order.min(now.0)),
             _ => (LeasePhase::Incomplete, now.0),
         };
-        let has_turned = index.move_to(id, phase, order);
-        if has_turned && phase == LeasePhase::Live {
+        let has_toggled = index.move_to(id, phase, order);
+        if has_toggled && phase == LeasePhase::Live {
             index.reclaiming.schedule_loss_check(id, now);
         }
-        has_turned
+        has_toggled
     }
 
     /// Reads a lease from the store. Returns the lease, or `None` if its grant is missing, and the
@@ -699,16 +699,16 @@ impl<S: Store> Replica<S> {
 /// The leases of one key that have ended or become live again since [`Replica::settle_key`] last
 /// processed the key, by their owner ids. The value is true if the lease was live at that earlier
 /// call.
-pub type TurnedLeases = BTreeMap<Incarnation, bool>;
+pub type ToggledLeases = BTreeMap<Incarnation, bool>;
 
 /// Showing readers and watchers that leases have ended or returned.
 impl<S: Store> Replica<S> {
     /// Tells the store whose records its readers may see, after `leases` have ended or become live
     /// again.
-    fn show_turned_leases(&mut self, leases: &[LeaseId]) {
+    fn show_toggled_leases(&mut self, leases: &[LeaseId]) {
         if !leases.is_empty() && self.owners.are_watched() {
-            let turned: Vec<Incarnation> = leases.iter().map(|id| id.owner()).collect();
-            self.show_owners(&turned);
+            let toggled: Vec<Incarnation> = leases.iter().map(|id| id.owner()).collect();
+            self.show_owners(&toggled);
         }
     }
 
@@ -738,7 +738,7 @@ impl<S: Store> Replica<S> {
         let index = &self.owners.leases;
         let id = LeaseId::of_owner(owner).filter(|id| index.unsettled.contains_key(id));
         let found = id.and_then(|id| index.keys.get(&(id, key.into())).zip(index.leases.get(&id)));
-        found.is_none_or(|(indexed, state)| indexed.settled_turns == state.turns)
+        found.is_none_or(|(indexed, state)| indexed.settled_toggles == state.toggles)
     }
 
     /// Returns the next key that may still need [`Replica::settle_key`], because its lease has
@@ -765,25 +765,25 @@ impl<S: Store> Replica<S> {
     /// *Settles* `key`: updates the count of hidden keys for those leases of the key that have
     /// ended or become live again since the last call. Returns these leases. The caller must pass
     /// them to the feed, so that watchers get their events.
-    pub fn settle_key(&mut self, key: &[u8]) -> TurnedLeases {
+    pub fn settle_key(&mut self, key: &[u8]) -> ToggledLeases {
         let mut owners = Vec::new();
         self.store.entries(key, &mut |entry| owners.extend(entry.value.map(|_| entry.owner())));
         let index = &mut self.owners.leases;
-        let mut turned = TurnedLeases::new();
+        let mut toggled = ToggledLeases::new();
         for id in owners.iter().copied().filter_map(LeaseId::of_owner) {
             let found = index.keys.get_mut(&(id, key.into())).zip(index.leases.get(&id));
             if let Some((indexed, state)) = found
-                && indexed.settled_turns != state.turns
+                && indexed.settled_toggles != state.toggles
             {
-                turned.insert(id.owner(), indexed.settled_turns % 2 == 1);
-                indexed.settled_turns = state.turns;
+                toggled.insert(id.owner(), indexed.settled_toggles % 2 == 1);
+                indexed.settled_toggles = state.toggles;
             }
         }
-        if !turned.is_empty() && is_counted(key) {
-            self.count_in_group(&owners, &turned, -1);
-            self.count_in_group(&owners, &TurnedLeases::new(), 1);
+        if !toggled.is_empty() && is_counted(key) {
+            self.count_in_group(&owners, &toggled, -1);
+            self.count_in_group(&owners, &ToggledLeases::new(), 1);
         }
-        turned
+        toggled
     }
 }
 
@@ -845,11 +845,11 @@ impl<S: Store> Replica<S> {
             compare("grant and term", (state.granted, state.until), self.read_lease(id))?;
             let is_live = state.phase == LeasePhase::Live;
             compare("visibility", (id, index.visible.contains(id.owner())), (id, is_live))?;
-            compare("odd turns", (id, state.turns % 2 == 1), (id, is_live))?;
+            compare("odd toggles", (id, state.toggles % 2 == 1), (id, is_live))?;
             by_user.extend(state.granted.map(|it| (it.user, id)));
         }
         for ((id, _), indexed) in &index.keys {
-            let is_settled = index.leases[id].turns == indexed.settled_turns;
+            let is_settled = index.leases[id].toggles == indexed.settled_toggles;
             let is_listed = index.unsettled.contains_key(id);
             compare("settled or listed", (id, is_settled || is_listed), (id, true))?;
         }
@@ -1004,8 +1004,8 @@ impl<S: Store> Replica<S> {
         let grace_end = self.expiry_time().plus(grace);
         let index = &mut self.owners.leases;
         index.leases.entry(id).and_modify(|state| state.grace_end = grace_end);
-        let has_turned = index.move_to(id, LeasePhase::Freeing, 0);
-        debug_assert!(!has_turned, "a live lease is not freed");
+        let has_toggled = index.move_to(id, LeasePhase::Freeing, 0);
+        debug_assert!(!has_toggled, "a live lease is not freed");
     }
 
     /// Returns the stored versions of a lease's two internal records: first those of the *grant*,

@@ -91,7 +91,7 @@ mod reclaiming;
 mod write;
 
 pub use delta::{Delta, Discarded, NeedsStaging};
-pub use leases::{LeaseInfo, LeasePhase, TurnedLeases};
+pub use leases::{LeaseInfo, LeasePhase, ToggledLeases};
 pub use reclaimed_dots::ReclaimedDots;
 pub use reclaiming::Reclaimer;
 pub use write::{LocalWrite, PrebuiltPages};

@@ -158,22 +158,22 @@ impl<S: Store> Replica<S> {
         self.sum_hidden_groups();
         // Watchers get events only for the owners whose visibility has changed.
         let hides: BTreeSet<Incarnation> = self.hidden_owners().collect();
-        let mut turned: Vec<Incarnation> = hidden.symmetric_difference(&hides).copied().collect();
+        let mut toggled: Vec<Incarnation> = hidden.symmetric_difference(&hides).copied().collect();
         if is_switched {
-            turned.extend(self.owners.leases.hidden_owners());
+            toggled.extend(self.owners.leases.hidden_owners());
         }
-        self.show_owners(&turned);
-        turned.into_iter().collect()
+        self.show_owners(&toggled);
+        toggled.into_iter().collect()
     }
 
-    /// Tells the store whose records its readers may see. `turned` are the owners whose records
+    /// Tells the store whose records its readers may see. `toggled` are the owners whose records
     /// have just become visible or hidden.
-    pub(super) fn show_owners(&mut self, turned: &[Incarnation]) {
+    pub(super) fn show_owners(&mut self, toggled: &[Incarnation]) {
         // Update the number of hidden keys first, so that no reader sees the new set of owners
         // together with the old number.
         self.show_hidden_keys();
         let visible = self.owners.are_watched().then_some(&self.owners.leases.visible);
-        self.store.show_owners(visible, turned);
+        self.store.show_owners(visible, toggled);
         self.is_dirty = true;
     }
 
