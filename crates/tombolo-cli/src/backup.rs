@@ -11,7 +11,7 @@ use std::io::{self, BufWriter, Seek as _, Write};
 use std::path::Path;
 
 use anyhow::{Context, anyhow, bail};
-use tombolo_io::disk::{File, NewFile};
+use tombolo_io::disk::{DiskFile, NewFile};
 use tombolo_node::backup::RestoredTable;
 use tombolo_node::status::TableStatus;
 use tombolo_node::{BackupRecordCounter, Policy};
@@ -141,7 +141,7 @@ impl<W: Write> Write for ProgressWriter<W> {
 /// unchanged.
 pub(crate) fn write_atomically<T>(
     path: &Path,
-    write_content: impl FnOnce(&mut BufWriter<&mut dyn File>) -> anyhow::Result<T>,
+    write_content: impl FnOnce(&mut BufWriter<&mut dyn DiskFile>) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     if path.is_dir() {
         bail!("{} is a directory. Give the path of a file", path.display());

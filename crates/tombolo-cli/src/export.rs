@@ -14,7 +14,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail};
 use clap::Args;
-use tombolo_io::disk::File;
+use tombolo_io::disk::DiskFile;
 use tombolo_redis::rdb::{Dialect, Entry, LEFT_OUT, Reader, WARNING};
 
 use crate::backup::write_atomically;
@@ -103,7 +103,7 @@ pub fn run(args: &ExportArgs) -> Exit {
 fn download(
     client: &mut Client,
     server: Option<&str>,
-    out: &mut BufWriter<&mut dyn File>,
+    out: &mut BufWriter<&mut dyn DiskFile>,
 ) -> anyhow::Result<()> {
     let keys = transfer::expected_keys(client)?;
     let mut options = vec!["REPLCONF", "capa", "eof", "rdb-only", "1"];

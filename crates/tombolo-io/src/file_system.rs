@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 /// its directory.
 pub trait Disk: Send + Sync {
     /// Creates or empties a file that only its owner can read, and opens it for writing.
-    fn create(&self, path: &Path) -> io::Result<Box<dyn File>>;
+    fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
 
     /// Opens a file for reading.
-    fn open(&self, path: &Path) -> io::Result<Box<dyn File>>;
+    fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
 
     /// Opens a file for reading and writing.
-    fn open_to_write(&self, path: &Path) -> io::Result<Box<dyn File>>;
+    fn open_to_write(&self, path: &Path) -> io::Result<Box<dyn DiskFile>>;
 
     /// Creates a directory with the Unix permissions `mode`, unless it exists.
     fn create_dir(&self, path: &Path, mode: u32) -> io::Result<()>;
@@ -52,8 +52,8 @@ pub enum Kind {
     Other,
 }
 
-/// An open file. A write is durable after [`File::sync`].
-pub trait File: Read + Write + Seek + Send + Sync {
+/// An open file. A write is durable after [`DiskFile::sync`].
+pub trait DiskFile: Read + Write + Seek + Send + Sync {
     /// Flushes the content and the size.
     fn sync(&mut self) -> io::Result<()>;
 

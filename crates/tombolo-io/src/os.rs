@@ -4,7 +4,7 @@
 //! example, `Os::connect` opens a Tokio `TcpStream`, and wraps it in an [`OsSocket`]. [`OsPort`]
 //! likewise wraps a listening socket, and [`FileSystem`] wraps `std::fs`.
 
-use crate::file_system::{Disk, File, Kind};
+use crate::file_system::{Disk, DiskFile, Kind};
 use crate::net::{Keepalive, Listener, Port, Socket, Stream};
 use crate::{Boxed, Output, Platform, Work};
 use parking_lot::Mutex;
@@ -278,17 +278,17 @@ impl Socket for OsSocket {
 struct FileSystem;
 
 impl Disk for FileSystem {
-    fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
+    fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         let mut options = fs::File::options();
         options.mode(0o600).read(true).write(true).create(true).truncate(true);
         Ok(Box::new(options.open(path)?))
     }
 
-    fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
+    fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         Ok(Box::new(fs::File::open(path)?))
     }
 
-    fn open_to_write(&self, path: &Path) -> io::Result<Box<dyn File>> {
+    fn open_to_write(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         Ok(Box::new(fs::File::options().read(true).write(true).open(path)?))
     }
 
@@ -332,7 +332,7 @@ impl Disk for FileSystem {
     }
 }
 
-impl File for fs::File {
+impl DiskFile for fs::File {
     fn sync(&mut self) -> io::Result<()> {
         self.sync_data()
     }

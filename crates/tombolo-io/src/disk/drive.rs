@@ -9,7 +9,7 @@
 //! Each operation first calls the function that was passed to [`Drive::mount`], which can delay it
 //! or make it fail.
 
-use crate::file_system::{Disk, File, Kind};
+use crate::file_system::{Disk, DiskFile, Kind};
 use parking_lot::Mutex;
 use rand::{Rng, RngExt};
 use std::collections::BTreeMap;
@@ -201,14 +201,14 @@ struct MountedDrive {
 }
 
 impl MountedDrive {
-    fn handle(&self, path: &Path, inode: Arc<Mutex<Inode>>) -> Box<dyn File> {
+    fn handle(&self, path: &Path, inode: Arc<Mutex<Inode>>) -> Box<dyn DiskFile> {
         let hook = Arc::clone(&self.hook);
         Box::new(OpenFile { hook, path: path.to_owned(), inode, position: 0, has_lock: false })
     }
 }
 
 impl Disk for MountedDrive {
-    fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
+    fn create(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         (self.hook)(path, Operation::Name)?;
         let mut names = self.drive.0.lock();
         names.check_parent(path)?;
@@ -219,12 +219,12 @@ impl Disk for MountedDrive {
         Ok(self.handle(path, inode))
     }
 
-    fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
+    fn open(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         (self.hook)(path, Operation::Read)?;
         Ok(self.handle(path, self.drive.0.lock().inode(path)?))
     }
 
-    fn open_to_write(&self, path: &Path) -> io::Result<Box<dyn File>> {
+    fn open_to_write(&self, path: &Path) -> io::Result<Box<dyn DiskFile>> {
         self.open(path)
     }
 
@@ -336,7 +336,7 @@ impl Seek for OpenFile {
     }
 }
 
-impl File for OpenFile {
+impl DiskFile for OpenFile {
     fn sync(&mut self) -> io::Result<()> {
         (self.hook)(&self.path, Operation::Sync)?;
         let inode = &mut *self.inode.lock();

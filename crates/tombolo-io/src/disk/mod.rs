@@ -10,7 +10,7 @@
 
 mod drive;
 
-pub use crate::file_system::{Disk, File, Kind};
+pub use crate::file_system::{Disk, DiskFile, Kind};
 pub use drive::{Drive, Operation};
 
 use crate::{current, random};
@@ -45,7 +45,7 @@ pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
 /// Dropping it before [`NewFile::keep`] removes it, and leaves the previous file as it was.
 pub struct NewFile {
     disk: Arc<dyn Disk>,
-    file: Box<dyn File>,
+    file: Box<dyn DiskFile>,
     temporary: PathBuf,
     path: PathBuf,
     is_renamed: bool,
@@ -84,12 +84,12 @@ impl NewFile {
     }
 
     /// The file, open for writing and reading.
-    pub fn file(&mut self) -> &mut dyn File {
+    pub fn file(&mut self) -> &mut dyn DiskFile {
         &mut *self.file
     }
 
     /// Opens the file a second time, for a handle that outlasts [`NewFile::keep`].
-    pub fn reopen(&self) -> io::Result<Box<dyn File>> {
+    pub fn reopen(&self) -> io::Result<Box<dyn DiskFile>> {
         self.disk.open_to_write(&self.temporary)
     }
 

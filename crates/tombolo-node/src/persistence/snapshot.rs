@@ -43,7 +43,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use tombolo_core::{
     CreateTableError, Dropped, Message, Millis, ReplayStep, TableId, VersionVector, split_name,
 };
-use tombolo_io::disk::{self, File, Kind, disk};
+use tombolo_io::disk::{self, DiskFile, Kind, disk};
 use tombolo_io::task;
 use tombolo_status::{SnapshotStatus, TableSnapshot};
 use tombolo_store::SnapshotStream;
@@ -65,7 +65,7 @@ pub(crate) struct SnapshotManager {
     /// The interval between two snapshots of a table that changes.
     every: Duration,
     /// Lock on the directory, held while the node runs, so that no other process writes there.
-    lock: Mutex<Option<Box<dyn File>>>,
+    lock: Mutex<Option<Box<dyn DiskFile>>>,
     /// Locked for reading while snapshots are written, and for writing while the snapshots of
     /// dropped tables are removed.
     saving: RwLock<()>,
@@ -533,7 +533,7 @@ fn config_and_nodes(
 }
 
 /// Locks the directory. Waits a while for the previous process to end.
-fn lock(dir: &Path) -> io::Result<Box<dyn File>> {
+fn lock(dir: &Path) -> io::Result<Box<dyn DiskFile>> {
     let mut file = disk().create(&dir.join("lock"))?;
     let since = Instant::now();
     loop {

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use std::io::{self, Read, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tombolo_io::disk::{Disk, File};
+use tombolo_io::disk::{Disk, DiskFile};
 use tombolo_io::random;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -64,7 +64,7 @@ pub(super) struct LogFiles {
     dir: LogDirectory,
     head: SegmentList,
     /// The last segment.
-    file: Box<dyn File>,
+    file: Box<dyn DiskFile>,
 }
 
 impl LogFiles {
@@ -192,7 +192,7 @@ impl SegmentList {
 
 /// Returns the entries for `found`, and reads those that are not cached from their files. Blocks.
 pub(super) fn fetch(dir: &LogDirectory, found: Vec<EntrySource>) -> io::Result<Vec<Entry>> {
-    let mut open: Option<(u64, Box<dyn File>)> = None;
+    let mut open: Option<(u64, Box<dyn DiskFile>)> = None;
     let mut read = |path: &Path, location: EntryLocation| {
         let file = match &mut open {
             Some((segment, file)) if *segment == location.segment => file,
@@ -223,7 +223,11 @@ fn damaged(damage: impl std::fmt::Display) -> io::Error {
 
 /// Creates the file of a segment at its full size: `frame`, and then zeros. Later writes then
 /// change neither the file's size nor its allocated blocks, which makes their flushes cheaper.
-fn create_segment(dir: &LogDirectory, segment: Segment, frame: &[u8]) -> io::Result<Box<dyn File>> {
+fn create_segment(
+    dir: &LogDirectory,
+    segment: Segment,
+    frame: &[u8],
+) -> io::Result<Box<dyn DiskFile>> {
     static ZEROS: [u8; MIN_SEGMENT as usize] = [0; MIN_SEGMENT as usize];
     dir.on(&name(segment.number), |path| {
         let mut file = dir.disk.create(path)?;
@@ -362,14 +366,14 @@ impl LogDirectory {
 }
 
 /// Reads `len` bytes, or fewer at the end of the file.
-pub(super) fn read_at(file: &mut dyn File, at: u64, len: u64) -> io::Result<Vec<u8>> {
+pub(super) fn read_at(file: &mut dyn DiskFile, at: u64, len: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(len.min(file.seek(SeekFrom::End(0))?) as usize);
     file.seek(SeekFrom::Start(at))?;
     Read::take(file, len).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-pub(super) fn write_at(file: &mut dyn File, at: u64, bytes: &[u8]) -> io::Result<()> {
+pub(super) fn write_at(file: &mut dyn DiskFile, at: u64, bytes: &[u8]) -> io::Result<()> {
     file.seek(SeekFrom::Start(at))?;
     file.write_all(bytes)
 }
