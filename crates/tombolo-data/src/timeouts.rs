@@ -1,4 +1,4 @@
-//! The intervals and timeouts of garbage collection and eviction.
+//! The intervals and timeouts of garbage collection, eviction and streams.
 //!
 //! Garbage collection works in rounds of [`round_interval`], normally one second, and its timeouts
 //! are counted in rounds:
@@ -11,7 +11,7 @@
 //! needs one round, and must not count as absent after only one. A node that has missed writes
 //! requests a sync after about one round, and [`MAX_LAG_ROUNDS`] leaves time for that sync.
 //!
-//! The times of eviction are independent of these.
+//! The times of eviction and of streams are independent of these.
 
 use tombolo_core::TableLimits;
 
@@ -42,3 +42,7 @@ pub(crate) const KEYS_PER_PAUSE_MS: u64 = 1_000;
 
 /// The shortest time between two halvings of a key's LFU count, in milliseconds.
 pub(crate) const LFU_HALF_LIFE_MS: u64 = 60_000;
+
+/// The precision of the idle time of a stream's consumer, in milliseconds. A busy consumer's record
+/// is rewritten only this often.
+pub(crate) const CONSUMER_TIME_PRECISION_MS: u64 = 10;

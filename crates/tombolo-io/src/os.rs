@@ -6,6 +6,7 @@
 
 use crate::file_system::{Disk, DiskFile, Kind};
 use crate::net::{Keepalive, Listener, Port, Socket, Stream};
+use crate::timeouts::RUNTIME_SHUTDOWN_TIMEOUT;
 use crate::{Boxed, Output, Platform, Work};
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
@@ -68,8 +69,7 @@ impl Platform for Os {
         let handle = runtime.handle().clone();
         thread::Builder::new().name(name.to_owned()).spawn(move || {
             runtime.block_on(end);
-            // Without a time limit, a blocking task could keep this thread alive for ever.
-            runtime.shutdown_timeout(Duration::from_millis(100));
+            runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
         })?;
         Ok(handle)
     }

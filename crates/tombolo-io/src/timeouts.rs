@@ -1,4 +1,4 @@
-//! The timeouts and intervals of discovery and TLS.
+//! The timeouts and intervals of discovery, TLS and runtimes.
 //!
 //! They do not depend on each other. But a node calls a discovery backend every 5 s, and waits for
 //! each call before the next. So a server that does not reply should cost at most about that time:
@@ -27,3 +27,7 @@ pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which the log warns of a certificate that expires soon.
 #[cfg(feature = "tls")]
 pub(crate) const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
+
+/// Time for which an ended runtime waits for its blocking tasks. Without a limit, such a task could
+/// keep the runtime's thread alive for ever.
+pub(crate) const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);

@@ -36,6 +36,7 @@
 //! | `collections` | hashes, sets, lists and the other types, built from pages ([`Collections`]) |
 //! | `ordered_index` | the keys in byte order, for tables with [`KeyOrder::Ordered`] |
 //! | `table_memory`, `view`, `reader` | the shared state, and the read path |
+//! | `timeouts` | the backoff of a reader that waits for the writer |
 //! | `snapshot`, `snapshot_stream` | the table as it was at one moment ([`CowSnapshot`]) |
 //! | `store` | the write path: open a key, edit it, commit |
 //!

@@ -35,7 +35,7 @@ use crate::key_usage::RecentUses;
 use crate::map::{ItemRef, Map, PinnedMap};
 use crate::ordered_index::OrderedIndex;
 use crate::record::Record;
-use crate::timeouts::retry;
+use crate::timeouts::retry_with_backoff;
 use crate::view::ReadSettings;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
@@ -237,7 +237,7 @@ impl PinnedMap<'_, Record> {
     #[cold]
     #[inline(never)]
     fn wait_for_entry(&self, key: &[u8]) -> Option<ItemRef<'_, Record>> {
-        retry(|| match self.get(key) {
+        retry_with_backoff(|| match self.get(key) {
             Some(entry) if entry.is_busy() => None,
             found => Some(found),
         })
@@ -250,7 +250,7 @@ impl PinnedMap<'_, Record> {
         &self,
         key: &[u8],
     ) -> (Option<ItemRef<'_, Record>>, Option<Record>) {
-        retry(|| match self.entry(key) {
+        retry_with_backoff(|| match self.entry(key) {
             Some(entry) if entry.is_collection() => {
                 let collection = entry.try_share()?;
                 Some((Some(entry), Some(collection)))
@@ -271,7 +271,7 @@ impl PinnedMap<'_, Record> {
         key: &[u8],
         now: Millis,
     ) -> (Option<ItemRef<'_, Record>>, Option<Collection>) {
-        retry(|| {
+        retry_with_backoff(|| {
             let entry = self.entry(key);
             let snapshot = match entry.as_deref().and_then(Record::collection) {
                 Some(collection) => self.snapshot_in(collection, now)?,

@@ -22,7 +22,7 @@ use super::transfer::OutgoingPage;
 use crate::heap::Compaction;
 use crate::page::{Page, PageKind, RecordAddress, RecordChange};
 use crate::record::{Attachment, Indirect, Record, Removal};
-use crate::timeouts::retry;
+use crate::timeouts::retry_with_backoff;
 use parking_lot::RwLock;
 use std::any::Any;
 use std::ops::ControlFlow;
@@ -128,7 +128,7 @@ impl LargeSlot {
     /// Returns a snapshot of the collection, and waits while the writer has taken it.
     #[inline]
     pub(super) fn get(&self) -> Arc<LargeCollection> {
-        retry(|| self.0.read().large.clone())
+        retry_with_backoff(|| self.0.read().large.clone())
     }
 
     /// Like [`LargeSlot::get`], but the elements that have expired with the collection at `now` are
@@ -138,7 +138,7 @@ impl LargeSlot {
         Some(self.get()).filter(|large| large.is_settled(now)).unwrap_or_else(|| {
             // Different elements count as expired than at the last read. Update the shared
             // collection, so that later readers need not repeat the work.
-            retry(|| {
+            retry_with_backoff(|| {
                 let mut content = self.0.write();
                 let large = content.large.as_mut()?;
                 Arc::make_mut(large).settle(now);

@@ -28,13 +28,10 @@ use crate::encoding::stream::{
 use crate::encoding::{Bytes, StreamId};
 use crate::error::{TransactionError, TxResult};
 use crate::records::Element;
+use crate::timeouts::CONSUMER_TIME_PRECISION_MS;
 use crate::types::stream;
 use std::ops::{Range, RangeInclusive};
 use tombolo_core::Millis;
-
-/// The precision of a consumer's idle time, in milliseconds. A busy consumer's record is rewritten
-/// only this often.
-const CONSUMER_TIME_PRECISION_MS: u64 = 10;
 
 /// `XAUTOCLAIM` examines at most this many pending entries for each one that it may return, as in
 /// Redis.
