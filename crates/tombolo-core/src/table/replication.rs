@@ -515,9 +515,7 @@ impl<S: Store> Table<S> {
 
     /// Sets the other nodes of the cluster.
     pub fn set_nodes(&mut self, others: BTreeSet<Incarnation>) {
-        // A strict table need not track what other nodes have seen. All its writes come from the
-        // Raft log in order, so no older write can arrive late.
-        if !self.is_strict && others != *self.nodes() {
+        if others != *self.nodes() {
             self.content.replica_mut().reclaimed_mut().note_possibly_shared();
             self.save_last_reports(&others);
             self.stability.set_nodes(others);

@@ -8,6 +8,10 @@
 //!
 //! Invariant: a write of the log has the same dot and timestamp on all nodes. So installing a Raft
 //! snapshot only has to replace the records whose dots differ.
+//!
+//! Invariant: a strict table is not in the catalog of the `Node`, so it never gets other nodes, a
+//! roster or remote peers. Code that asks for those sees the table of a node that is alone, and
+//! needs no case for strict tables.
 
 use super::Table;
 use crate::causality::{Dot, DotSet};

@@ -294,9 +294,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
             is_proposal: false,
             may_call_function: false,
             cluster_size: self.table.roster().nodes,
-            leads_all: rules.is_strict
-                || !self.table.lacks_nodes() && !self.table.has_remote_peers(),
-            has_forgotten: !rules.is_strict && self.table.roster().has_forgotten(),
+            leads_all: !self.table.lacks_nodes() && !self.table.has_remote_peers(),
+            has_forgotten: self.table.roster().has_forgotten(),
             has_been_zonal: self.table.has_been_zonal(),
             has_sets: false,
             lease: None,
