@@ -365,7 +365,7 @@ impl Victim {
         replication: &dyn ReplicationState,
     ) -> Result<bool, TransactionError> {
         let TransactionContext { rules, now, .. } = transaction.start;
-        if !rules.has_collections || rules.is_strict {
+        if !rules.has_collections {
             return Ok(false);
         }
         let string = transaction.record(&self.key, |entry| entry.map(|entry| entry.expires));
