@@ -75,6 +75,7 @@ mod node;
 mod peers;
 mod replica;
 mod request;
+mod roster;
 mod stability;
 mod store;
 mod sync;
@@ -106,9 +107,7 @@ pub use id::{
 pub use liveness::{
     DownCause, Evidence, LinkFailure, LinkSample, Liveness, NodeLiveness, NodeState, PeerState,
 };
-pub use membership::{
-    LATEST_START, MembershipList, NodeEntry, NodeInfo, Roster, latest_accepted_start,
-};
+pub use membership::{LATEST_START, MembershipList, NodeEntry, NodeInfo, latest_accepted_start};
 pub use message::{
     AtomicMessage, Chunk, ChunkKey, Dropped, Following, JoinState, LeaderPriority, LiveSet,
     Message, OpRef, OriginDigest, Route, SyncBegin, SyncBody, SyncEnd, SyncPurpose, SyncRequest,
@@ -127,6 +126,7 @@ pub use request::{
     ExecutedReply, ExecutedRequest, LeaderRole, MAX_REMEMBERED_PAYLOAD, NewRequest, Refused, Relay,
     Reply, Request, RequestId, RequestRef,
 };
+pub use roster::Roster;
 pub use store::{
     BTreeStore, BatchKind, ChunkPage, EntryVisitor, KeyCursor, MalformedPage, PageChoice,
     PageRecords, RecordKey, Replacement, Store, StoredPage, VisibleOwners, WalkCursor,

@@ -22,20 +22,10 @@
 //!   one, as long as the former node is remembered.
 //! - While a process is linked, only its own reports change its links or say that it leaves. What
 //!   other nodes report is deferred until the link is gone.
-//!
-//! # The roster
-//!
-//! The *roster* is the extract of the list that a table's writers need in order to compact
-//! counters.
-//!
-//! A counter has one shard for each process that has incremented it. The shards of processes that
-//! have ended can be compacted into one. The [`Roster`] says which processes may still be running.
-//!
-//! A process is *forgotten* if it was removed from the membership without being known to have
-//! ended. It may still be running on another side of a partition.
 
 use crate::error::AdminError;
 use crate::id::{Incarnation, NodeId};
+use crate::roster::Roster;
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -690,42 +680,6 @@ enum ReportCheck {
     /// The process was forgotten, but has since raised its `forgotten` count to show that it is
     /// alive. It belongs to the cluster again.
     Returned,
-}
-
-/// Lists the other processes that may still write, and gives the size of the cluster. The counter
-/// shards of all other processes no longer grow, and can be compacted into one.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Roster {
-    /// The other nodes of the cluster, and the *forgotten* processes, which were removed from the
-    /// membership but may still be running. Any other process has ended, or is unknown to this
-    /// node.
-    pub may_run: BTreeSet<Incarnation>,
-    /// Number of nodes, this node included.
-    pub nodes: u16,
-    /// The number of nodes whose fate is known: the current nodes, plus the former nodes that are
-    /// known to have ended. Each counter shard records the size of its cluster. If that size is
-    /// above this number, a node that knows the shard may be cut off, so the shard is not
-    /// compacted.
-    ///
-    /// While a node is forgotten (removed from the membership, but perhaps still running), only the
-    /// current nodes count. Otherwise the ended nodes could make up for the missing node.
-    pub accounted: u16,
-}
-
-impl Roster {
-    /// Returns true if a process was *forgotten*: it was removed from the membership, but may still
-    /// be running on another side of a partition.
-    #[inline]
-    pub fn has_forgotten(&self) -> bool {
-        self.may_run.len() >= usize::from(self.nodes)
-    }
-}
-
-impl Default for Roster {
-    /// The roster of a node that is alone.
-    fn default() -> Roster {
-        Roster { may_run: BTreeSet::new(), nodes: 1, accounted: 1 }
-    }
 }
 
 #[cfg(test)]

@@ -37,10 +37,10 @@ use crate::causality::{Dot, VersionVector};
 use crate::content::RestoreSyncs;
 use crate::entry::Entry;
 use crate::id::Incarnation;
-use crate::membership::Roster;
 use crate::message::{Chunk, OpRef, SyncBegin, SyncBody, SyncEnd, SyncRequest};
 use crate::peers::PeerProgress;
 use crate::request::{ExecutedRequest, RequestRef};
+use crate::roster::Roster;
 use crate::store::{BatchKind, Store};
 use crate::sync::{
     ExclusiveWrite, FinishStep, MemoryUse, ResponseStep, SyncGoal, SyncProgress, SyncReport,
