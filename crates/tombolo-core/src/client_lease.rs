@@ -10,8 +10,8 @@
 //! never up, the lease's *keeper*. The records that a client writes with the lease have the lease
 //! itself as their owner.
 //!
-//! This file defines the formats. `replica/leases` has the index of a table's leases, and the rules
-//! by which their records are hidden and freed.
+//! This file defines the formats. `replica/leases.rs` has the index of a table's leases, and the
+//! rules by which their records are hidden and freed.
 
 use crate::causality::{Dot, VersionVector};
 use crate::entry::EntryRef;

@@ -15,12 +15,12 @@
 //!
 //! A [`Policy`] says how a table decides between concurrent writes of one key.
 //!
-//! This file defines the policies, their text such as `last_version(/version)`, and their numbers
-//! on the wire. The core itself applies only `last_writer_wins`, and the two policies that choose
-//! one side of a partition, `ignore` and `larger_side_wins`. The runtime evaluates the others.
+//! Each policy has a text, such as `last_version(/version)`, and a number on the wire. The core
+//! itself applies only `last_writer_wins`, and the two policies that choose one side of a
+//! partition, `ignore` and `larger_side_wins`. The runtime evaluates the others.
 //!
-//! The policy of a bag may name a *secondary key*
-//! (`per`): a field that says which values of a key are versions of each other.
+//! The policy of a bag may name a *secondary key* (`per`): a field that says which values of a key
+//! are versions of each other.
 
 use crate::id::mix;
 use crate::text::{UnknownWord, words};

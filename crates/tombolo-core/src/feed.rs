@@ -38,10 +38,10 @@
 //! not read, the change loses its value and moves to the backlog. It stays there until all readers
 //! have read it. So the backlog is empty while the readers keep up.
 //!
-//! The backlog has a limit too, beyond which a reader gets [`TooOld`]. The largest
-//! step does not count towards the limit. A step is everything that happens under one acquisition
-//! of the table's lock, such as a transaction. No reader can take the first change of a step before
-//! its last change is made, so even a fast reader needs the entire step to be kept.
+//! The backlog has a limit too, beyond which a reader gets [`TooOld`]. The largest step does not
+//! count towards the limit. A step is everything that happens under one acquisition of the table's
+//! lock, such as a transaction. No reader can take the first change of a step before its last
+//! change is made, so even a fast reader needs the entire step to be kept.
 
 use crate::client_lease::LeaseId;
 use crate::entry::Entry;

@@ -37,9 +37,9 @@
 //! 4. Remove a learner that is gone.
 //!
 //! A node that shuts down cleanly calls [`Group::hand_over`] first. For example, voter n1 announces
-//! in its hello that it is leaving, and the leader gives
-//! its vote to the learner n4. If n1 is the leader, it then requests that another voter takes over,
-//! so clients need not wait for an election timeout.
+//! in its hello that it is leaving, and the leader gives its vote to the learner n4. If n1 is the
+//! leader, it then requests that another voter takes over, so clients need not wait for an election
+//! timeout.
 
 use crate::bootstrap::{self, BootstrapError, ClusterId, LinkedNodes, NodeState};
 use crate::directory::{Directory, blocking};

@@ -23,8 +23,7 @@
 //!
 //! A sender fills an [`OpsEncoder`]. A receiver finds the table with [`OpsFrame::parse`], and
 //! [`decode_ops`] returns the records, each as the [`OpRef`](tombolo_core::OpRef) that the sender's
-//! core has produced.
-//! `docs/internals/protocol.md` has the bytes.
+//! core has produced. `docs/internals/protocol.md` has the bytes.
 //!
 //! Invariant: decoded records are at most a constant factor larger than their frame. To ensure
 //! that, an op with a long key and very many short records is split, so that the key is sent again.

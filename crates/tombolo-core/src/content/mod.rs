@@ -798,10 +798,8 @@ impl<S: Store> TableContent<S> {
 /// follower's transactions with `WATCH` fail needlessly.
 const MAX_REMOTE_WRITES: usize = 16_384;
 
-/// The keys to which the latest ops and syncs from other nodes have added a value. A leader uses
-/// them to check whether a key under `WATCH` has changed.
-///
-/// They let the leader of an ordered table check `WATCH` against the writes of other nodes.
+/// The keys to which the latest ops and syncs from other nodes have added a value. The leader of an
+/// ordered table uses them to check whether a key under `WATCH` has changed.
 ///
 /// Suppose that a client of node B watches `k`, which is missing. Another site sets `k` and deletes
 /// it again, and both writes reach leader A before B has seen them. `k` looks unchanged on A, but

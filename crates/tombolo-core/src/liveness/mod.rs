@@ -72,8 +72,7 @@
 //! A peer's state changes when a measurement of its link passes a threshold.
 //!
 //! Bytes arrive far too often to take the node's lock for each read. So the driver only records
-//! timestamps, and hands [`Liveness`] a [`LinkSample`] of each link on
-//! every tick.
+//! timestamps, and hands [`Liveness`] a [`LinkSample`] of each link on every tick.
 //!
 //! A node sends two kinds of pings, and any byte from the peer counts as a reply to both. A
 //! *heartbeat* goes out about once a second. A *probe* goes out only while a reply is urgent, for

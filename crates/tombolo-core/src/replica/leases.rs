@@ -46,10 +46,10 @@
 //! The entries of a lease that has ended are freed without a write, and without waiting for other
 //! nodes.
 //!
-//! A node is *absent* if
-//! it is a member of the cluster, but does not keep up with this node's writes. A node is
-//! *forgotten* if it was removed from the membership, but may still be running. A *pass* walks over
-//! the keys of one lease in short steps, and frees the records that need not be kept.
+//! A node is *absent* if it is a member of the cluster, but does not keep up with this node's
+//! writes. A node is *forgotten* if it was removed from the membership, but may still be running. A
+//! *pass* walks over the keys of one lease in short steps, and frees the records that need not be
+//! kept.
 //!
 //! Node A cannot tell whether node B has crashed, or is cut off and still gets the renewals. If A
 //! deleted a lease that has timed out, the merge after the partition would end that lease on B too.
@@ -174,7 +174,7 @@ pub struct LeaseInfo {
 /// then revokes L. The node must notify the watchers of `job:7` and free that record, without
 /// visiting the sessions.
 ///
-/// This is therefore a secondary index. `keys` is sorted by lease, so the keys of L are
+/// The table therefore keeps this secondary index. `keys` is sorted by lease, so the keys of L are
 /// one range. `queues` is sorted by phase and then by a time, so the lease whose term ends next is
 /// the first item of the phase `Live`. `by_user` finds the leases of a deleted user.
 ///

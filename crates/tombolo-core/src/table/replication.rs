@@ -997,15 +997,14 @@ impl<S: Store> Table<S> {
 /// So B.3 waits here until A.8 has arrived. The table limits both the size and the duration of that
 /// wait.
 ///
-/// A waiting op is like one that is still
-/// in flight: it is not acknowledged, and it is lost with its link.
-///
-/// Invariant: the ops of one link leave in the order of their arrival, and the ops of one
-/// transaction leave together.
+/// A waiting op is like one that is still in flight: it is not acknowledged, and it is lost with
+/// its link.
 ///
 /// The unit that waits is a *frame*: a single op, or all ops of one transaction.
 ///
-/// Invariant: `bytes` is the total size of `frames`, and `senders` has exactly their senders.
+/// Invariants: the ops of one link leave in the order of their arrival, and the ops of one
+/// transaction leave together. `bytes` is the total size of `frames`, and `senders` has exactly
+/// their senders.
 #[derive(Default, Debug)]
 pub struct WaitingOps {
     frames: Vec<OpFrame>,
