@@ -10,8 +10,8 @@
 //! never up, the lease's *keeper*. The records that a client writes with the lease have the lease
 //! itself as their owner.
 //!
-//! This file defines the formats. `replica/leases` has the index of a table's leases, and the rules
-//! by which their records are hidden and freed.
+//! This file defines the formats. `replica/leases.rs` has the index of a table's leases, and the
+//! rules by which their records are hidden and freed.
 
 use crate::causality::{Dot, VersionVector};
 use crate::entry::EntryRef;
@@ -178,7 +178,7 @@ impl ClientLease {
 
 /// The facts that a node needs for freeing the records of ended leases, and that it cannot derive
 /// from the table's records. Snapshots and sync responses therefore carry them.
-/// `replica/leases/reclaiming.rs` explains their use.
+/// `replica/leases.rs` explains their use.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct LeaseNotes {
     /// The *loss notes*: the lease and dot of each record that was freed although it may exist on

@@ -127,10 +127,9 @@ pub use request::{
     Reply, Request, RequestId, RequestRef,
 };
 pub use roster::Roster;
-pub use store::page::{ChunkPage, MalformedPage, PageChoice, PageRecords, StoredPage};
-pub use store::visible_owners::VisibleOwners;
 pub use store::{
-    BTreeStore, BatchKind, EntryVisitor, KeyCursor, RecordKey, Replacement, Store, WalkCursor,
+    BTreeStore, BatchKind, ChunkPage, EntryVisitor, KeyCursor, MalformedPage, PageChoice,
+    PageRecords, RecordKey, Replacement, Store, StoredPage, VisibleOwners, WalkCursor,
 };
 pub use sync::{
     ExclusiveWrite, FinishStep, MAX_SMALL_KEY_ENTRIES, MemoryNeed, MemoryUse, Preview,

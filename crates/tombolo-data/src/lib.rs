@@ -27,10 +27,10 @@
 //! | [`encoding`], [`time`] | how a collection is laid out as records; conversions of times |
 //! | `error`, `rules`, `meter`, `timeouts` | errors, table settings, limits on work, intervals |
 //! | `records`, `subject` | the traits through which the store is read; the meaning of one record |
-//! | `transaction` | [`Transaction`]: reading and writing records, and validating reads |
+//! | `transaction` | [`Transaction`]: reading and writing records, validating reads, and `WATCH` |
 //! | `types` | the operations of strings, counters, hashes, sets, lists, streams and leases |
 //! | `operation`, [`saved`], [`stored`] | operations as data; backups; raw records |
-//! | `call`, `watch` | the content of a request to the leader; `WATCH` |
+//! | `call` | the content of a request to the leader |
 //! | `gc`, `eviction` | choosing the records to free |
 //! | `writer` | [`Writer`]: commits, memory limits, requests, and the log of a strict table |
 //!
@@ -53,7 +53,6 @@ pub mod time;
 mod timeouts;
 mod transaction;
 mod types;
-mod watch;
 mod writer;
 
 pub use call::{Call, Interpreter, PartResult, Procedure, SharedCall};
@@ -69,18 +68,14 @@ pub use records::{
 };
 pub use rules::{MemoryPressure, Order, TableRules};
 pub use subject::{Aspect, StreamRecord, Subject};
-pub use transaction::read_set::ReadSet;
+pub use transaction::read_set::{Arrivals, ReadSet, WatchedKeys};
 pub use transaction::{Announcement, ReadWriteSet, Transaction, TransactionContext};
-pub use types::counter::LongDouble;
-pub use types::hash::HashMut;
-pub use types::list::{End, ListAppender, ListMut};
-pub use types::set::SetMut;
-pub use types::sorted_set::SortedSetMut;
+pub use types::collections::{End, HashMut, ListAppender, ListMut, SetMut, SortedSetMut};
 pub use types::stream::{
     ClaimResult, Consumer, DedupLimits, Fields, Group, GroupMut, Keep, Message, NewId,
     PendingEntry, Producers, References, Stream, StreamEntry, StreamMut,
 };
+pub use types::string::LongDouble;
 pub use types::{Elements, ElementsRef, StringValue, Value};
-pub use watch::{Arrivals, WatchedKeys};
 pub use writer::strict::{LogEntry, LogEntryBuilder, LogMismatch, LogPosition};
 pub use writer::{Keyspace, Outbox, Refusal, Writer};

@@ -36,6 +36,7 @@
 //! | `collections` | hashes, sets, lists and the other types, built from pages ([`Collections`]) |
 //! | `ordered_index` | the keys in byte order, for tables with [`KeyOrder::Ordered`] |
 //! | `table_memory`, `view`, `reader` | the shared state, and the read path |
+//! | `timeouts` | the backoff of a reader that waits for the writer |
 //! | `snapshot`, `snapshot_stream` | the table as it was at one moment ([`CowSnapshot`]) |
 //! | `store` | the write path: open a key, edit it, commit |
 //!
@@ -47,7 +48,6 @@
 //! The types that show a conflict to applications, such as [`Sibling`], are in this crate and not
 //! in the core, because they use `SystemTime` and the core is `no_std`.
 
-mod backoff;
 mod block;
 mod collections;
 mod heap;
@@ -58,12 +58,12 @@ mod page;
 mod prefetch;
 mod reader;
 mod record;
-mod resolver;
 mod snapshot;
 mod snapshot_stream;
 mod store;
 mod sync;
 mod table_memory;
+mod timeouts;
 mod view;
 mod walk;
 
@@ -74,11 +74,14 @@ pub use heap::{
     set_heap_limit, trim_elsewhere, unallocated,
 };
 pub use reader::{KeyHash, OrderedKeys, Reader};
-pub use resolver::{Resolution, Resolver, Sibling};
-pub use snapshot::export::{ExportLosses, ExportReader, ExportedValue};
-pub use snapshot::{CowSnapshot, SnapshotKey, SnapshotOverrun, SnapshotUnit};
+pub use snapshot::{
+    CowSnapshot, ExportLosses, ExportReader, ExportedValue, SnapshotKey, SnapshotOverrun,
+    SnapshotUnit,
+};
 pub use snapshot_stream::SnapshotStream;
 pub use store::{ConcurrentStore, KeyOrder, SHARDS};
 pub use table_memory::TableMemory;
-pub use view::{NewestSibling, OwnedRecord, SiblingView, ViewResult};
+pub use view::{
+    NewestSibling, OwnedRecord, Resolution, Resolver, Sibling, SiblingView, ViewResult,
+};
 pub use walk::visited_records;

@@ -9,6 +9,23 @@
 //! The owner of a record is usually the origin of its dot, so the live dots already count the
 //! records of each owner. [`Owners`] only counts the exceptions, such as a record that the leader
 //! wrote for a follower.
+//!
+//! # Counting hidden keys
+//!
+//! `DBSIZE` must leave out the keys that readers do not see, and must not scan the table. A count
+//! of the values of each owner is not enough: if nodes A and B have written `x` concurrently, `x`
+//! is one key, and is hidden only while both nodes are down.
+//!
+//! So the keys are counted in groups, by the set of processes that own their values: `x` is in the
+//! group {A, B}. A group is hidden while all of its processes are. When a node goes down or
+//! returns, the table adds up the hidden groups, and visits no key. Every table counts its groups,
+//! because it can be altered to `owner_down=hide` at any time.
+//!
+//! There are too many client leases to form groups of them. So a key is in no group while a running
+//! lease owns one of its values, because readers see that key anyway. The values of ended leases do
+//! not count for the group. A key that has only such values is therefore in the group without any
+//! process, which is always hidden. When a lease ends or becomes live again, `leases.rs` moves
+//! its keys one by one.
 
 use super::leases::LeaseIndex;
 use super::{RemovedVersion, Replica};
@@ -17,6 +34,7 @@ use crate::client_lease::LeaseId;
 use crate::entry::{Entry, EntryRef};
 use crate::id::Incarnation;
 use crate::store::Store;
+use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
@@ -140,22 +158,22 @@ impl<S: Store> Replica<S> {
         self.sum_hidden_groups();
         // Watchers get events only for the owners whose visibility has changed.
         let hides: BTreeSet<Incarnation> = self.hidden_owners().collect();
-        let mut turned: Vec<Incarnation> = hidden.symmetric_difference(&hides).copied().collect();
+        let mut toggled: Vec<Incarnation> = hidden.symmetric_difference(&hides).copied().collect();
         if is_switched {
-            turned.extend(self.owners.leases.hidden_owners());
+            toggled.extend(self.owners.leases.hidden_owners());
         }
-        self.show_owners(&turned);
-        turned.into_iter().collect()
+        self.show_owners(&toggled);
+        toggled.into_iter().collect()
     }
 
-    /// Tells the store whose records its readers may see. `turned` are the owners whose records
+    /// Tells the store whose records its readers may see. `toggled` are the owners whose records
     /// have just become visible or hidden.
-    pub(super) fn show_owners(&mut self, turned: &[Incarnation]) {
+    pub(super) fn show_owners(&mut self, toggled: &[Incarnation]) {
         // Update the number of hidden keys first, so that no reader sees the new set of owners
         // together with the old number.
         self.show_hidden_keys();
         let visible = self.owners.are_watched().then_some(&self.owners.leases.visible);
-        self.store.show_owners(visible, turned);
+        self.store.show_owners(visible, toggled);
         self.is_dirty = true;
     }
 
@@ -249,7 +267,7 @@ impl<S: Store> Replica<S> {
 
 /// Counts the keys that readers do not see because their owners are down, for `DBSIZE`. The keys
 /// are grouped by the set of processes that own their values. For example, a key with siblings of
-/// nodes A and B is in the group {A, B}, and is hidden while both are down. `hidden_keys.rs`
+/// nodes A and B is in the group {A, B}, and is hidden while both are down. The overview
 /// maintains the groups.
 #[derive(Default, Debug)]
 pub(super) struct KeyGroups {
@@ -283,5 +301,124 @@ impl KeyGroups {
         if is_hidden {
             self.hidden = self.hidden.saturating_add_signed(by);
         }
+    }
+}
+
+/// Returns true if `owner` is a node's process, and not one of the two owner ids of a client lease.
+/// A lease has one id for the records that its client writes, and one for its internal records.
+pub(super) fn is_process(owner: Incarnation) -> bool {
+    LeaseId::of_owner(owner).or(LeaseId::of_keeper(owner)).is_none()
+}
+
+/// Returns true if the record `key` counts as a key for readers. An internal record, such as an
+/// element of a collection, does not. All internal records, including those of leases, begin with
+/// the same three bytes.
+#[inline]
+pub(super) fn is_counted(key: &[u8]) -> bool {
+    !key.starts_with(&LeaseId::RECORDS[..3])
+}
+
+/// Counting the hidden keys.
+impl<S: Store> Replica<S> {
+    /// Updates the count of hidden keys after the store has replaced the versions `removed` of
+    /// `key` by `new`. Keys are counted in groups, by the owners of their values, so the key may
+    /// move to another group. `kept` is the number of the key's values that have stayed.
+    ///
+    /// If a lease of the key has ended or become live again, the caller must have called
+    /// [`Replica::settle_key`] before the change, so that the key's old group is up to date.
+    #[inline(always)]
+    pub(super) fn regroup_key(
+        &mut self,
+        key: &[u8],
+        kept: usize,
+        removed: &[RemovedVersion],
+        new: Option<&EntryRef<'_>>,
+    ) {
+        if !is_counted(key) {
+            return;
+        }
+        let added = new.filter(|entry| entry.value.is_some());
+        if kept > 0 || removed.len() > 1 {
+            return self.regroup_siblings(key, removed, added);
+        }
+        // Most keys have one value, and need neither a lookup nor an allocation.
+        let before = removed.first().and_then(RemovedVersion::owner_of_value);
+        let after = added.map(EntryRef::owner);
+        if before != after {
+            self.move_key(before.as_slice(), after.as_slice());
+        }
+    }
+
+    #[cold]
+    fn regroup_siblings(
+        &mut self,
+        key: &[u8],
+        removed: &[RemovedVersion],
+        added: Option<&EntryRef<'_>>,
+    ) {
+        let mut before: Vec<_> =
+            removed.iter().filter_map(RemovedVersion::owner_of_value).collect();
+        let mut after = Vec::new();
+        self.store.entries(key, &mut |entry| {
+            if entry.value.is_some() {
+                after.push(entry.owner());
+                if added.is_none_or(|added| added.dot != entry.dot) {
+                    before.push(entry.owner());
+                }
+            }
+        });
+        self.move_key(&before, &after);
+    }
+
+    /// Counts one key in another group of `key_groups`, because its values belonged to the owners
+    /// `before`, and now belong to the owners `after`.
+    fn move_key(&mut self, before: &[Incarnation], after: &[Incarnation]) {
+        if before == after {
+            return;
+        }
+        let hidden_before = self.key_groups.hidden;
+        self.count_in_group(before, &BTreeMap::new(), -1);
+        self.count_in_group(after, &BTreeMap::new(), 1);
+        if self.key_groups.hidden != hidden_before {
+            self.show_hidden_keys();
+        }
+    }
+
+    /// Adjusts the count of keys in the group for `owners`, the owners of one key's values. `by` is
+    /// 1 to add the key, and -1 to remove it.
+    ///
+    /// The group depends on which leases among `owners` are live. To remove a key from its old
+    /// group, pass the earlier state of the leases that have changed in `was_live`.
+    pub(super) fn count_in_group(
+        &mut self,
+        owners: &[Incarnation],
+        was_live: &BTreeMap<Incarnation, bool>,
+        by: isize,
+    ) {
+        let leases = &self.owners.leases;
+        let is_live = |lease: Incarnation| match was_live.get(&lease) {
+            Some(was_live) => *was_live,
+            None => !leases.is_hidden_lease(lease),
+        };
+        if owners.is_empty() || owners.iter().any(|it| !is_process(*it) && is_live(*it)) {
+            return;
+        }
+        let processes: Cow<'_, [Incarnation]> = match owners {
+            [only] if is_process(*only) => Cow::Borrowed(owners),
+            _ => {
+                let distinct: BTreeSet<Incarnation> = owners.iter().copied().collect();
+                Cow::Owned(distinct.into_iter().filter(|it| is_process(*it)).collect())
+            }
+        };
+        let is_hidden = processes.iter().all(|process| self.owners.hides(*process));
+        self.key_groups.add(&processes, is_hidden, by);
+    }
+
+    /// Recomputes the number of keys that readers do not see, by adding up the groups of keys whose
+    /// owners are all down. Call this whenever an owner goes down or returns.
+    fn sum_hidden_groups(&mut self) {
+        let groups = self.key_groups.counts.iter();
+        let hidden = groups.filter(|(group, _)| group.iter().all(|it| self.owners.hides(*it)));
+        self.key_groups.hidden = hidden.map(|(_, count)| count).sum();
     }
 }

@@ -8,7 +8,7 @@
 //! A write has two halves. The first changes the store. The second updates the *derived state*: the
 //! live dots, checksums, counters and indexes that the replica computes from the store. Usually the
 //! second half follows at once. In a direct transaction it waits for the commit, so that a rollback
-//! has only the store to undo. Until then the write is *pending* (see `pending.rs`).
+//! has only the store to undo. Until then the write is *pending* (see `delta.rs`).
 //!
 //! A version is *hidden* while its owner is down, in a table with `owner_down=hide`. A writer does
 //! not see hidden versions, so its write does not replace them.
@@ -16,18 +16,16 @@
 //! Invariant: the dots of this process have no gaps, so its own component of `seen` is its last
 //! write.
 
+use super::Replica;
+use super::delta::{self, Edit, NeedsStaging};
 use super::last_writer_wins::Precedence;
-use super::pending::{Edit, NeedsStaging};
-use super::{Replica, delta};
 use crate::causality::{Dot, VersionVector};
 use crate::entry::{Change, EntryRef, WriteMeta};
 use crate::id::Incarnation;
 use crate::message::OpRef;
 use crate::request::RequestRef;
-use crate::store::page::{ChunkPage, PageRecords};
-use crate::store::{BatchKind, RecordKey, Store};
-use crate::time::HybridClock;
-use crate::time::{Millis, Timestamp};
+use crate::store::{BatchKind, ChunkPage, PageRecords, RecordKey, Store};
+use crate::time::{HybridClock, Millis, Timestamp};
 use alloc::vec::Vec;
 use core::{mem, slice};
 

@@ -39,25 +39,23 @@
 //! four consumers, which are called *sinks*:
 //!
 //! - `merge.rs` merges the response into the table.
-//! - `preview.rs` only counts what a merge would change.
 //! - `estimate.rs` measures the memory that a merge would need.
-//! - `overriding.rs` finds the writes of the losing side of a partition.
+//! - `blocked_merge.rs` has two: one only counts what a merge would change, and the other finds the
+//!   writes of the losing side of a partition.
 //!
-//! All sinks use `removals.rs` to find the dead versions. `node/anti_entropy` decides when to sync,
-//! and with which peer.
+//! All sinks use `removals.rs` to find the dead versions. `node/anti_entropy.rs` decides when to
+//! sync, and with which peer.
 
+mod blocked_merge;
 mod estimate;
 mod merge;
-mod overriding;
-mod preview;
 mod removals;
 mod requester;
 mod responder;
 
+pub use blocked_merge::{ExclusiveWrite, Preview};
 pub use estimate::{MemoryNeed, MemoryUse};
 pub use merge::SyncReport;
-pub use overriding::ExclusiveWrite;
-pub use preview::Preview;
 pub use removals::MAX_SMALL_KEY_ENTRIES;
 pub use requester::{FinishStep, SyncGoal, SyncProgress, SyncStage, Syncs};
 pub use responder::{ResponseStep, Responses};

@@ -10,9 +10,9 @@
 //! none. The methods here hide from the data types how that is achieved:
 //!
 //! - A **direct** transaction holds the table's lock, and edits the keys in place with an undo
-//!   journal ([`direct`]). This is the fast path of short commands.
+//!   journal ([`Direct`]). This is the fast path of short commands.
 //! - A **staged** transaction lists its changes ([`change_list`]), and reads them back from clones
-//!   of its keys ([`staged`]). Its commit replays the list. Long commands are staged because they
+//!   of its keys ([`Staged`]). Its commit replays the list. Long commands are staged because they
 //!   lack the lock. Proposals and the transactions of strict tables are staged because their writes
 //!   get dots only later: on the leader, or when the Raft entry is applied.
 //! - A **read-only** transaction has neither state, and its writes fail.
@@ -48,9 +48,8 @@
 //! - A *conflict function* is a conflict policy that is written by the application.
 
 pub(crate) mod change_list;
-pub(crate) mod direct;
+pub(crate) mod modes;
 pub(crate) mod read_set;
-pub(crate) mod staged;
 pub(crate) mod table_writer;
 
 use crate::encoding::{CollectionType, RESERVED_PREFIX, Subkey, TtlRecord};
@@ -61,12 +60,11 @@ use crate::rules::TableRules;
 use crate::subject::{Aspect, Subject};
 use crate::time::ClockOffset;
 use change_list::{ChangeKind, ChangeList};
-use direct::Direct;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry::Vacant;
+use modes::{ClonedKey, Direct, Staged};
 use read_set::ReadSet;
 use serde::{Deserialize, Serialize};
-use staged::{ClonedKey, Staged};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;
