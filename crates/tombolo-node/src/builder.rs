@@ -20,25 +20,24 @@
 
 use crate::acknowledgement::Ack;
 use crate::callback::events::{Hook, NodeEvent};
-use crate::callback::functions::{Functions, Resolver};
+use crate::callback::{Functions, Resolver};
 use crate::clock::{monotonic, now, unix_micros};
-use crate::debug_as;
 use crate::engine::{Engine, EngineSetup, tasks};
 use crate::error::StartError;
 use crate::handle::Handle;
 use crate::membership::{ExpectedSize, PriorKnowledge};
-use crate::node::down_hooks::NodeDownEvent;
-use crate::node::{Node, shutdown};
+use crate::node::cleanup::NodeDownEvent;
+use crate::node::{self, Node};
 use crate::persistence::data_dir;
 use crate::persistence::snapshot::{CheckedSnapshots, SnapshotManager};
 use crate::registry::{RegistryHost, TableIndex};
-use crate::strict;
 use crate::table::NodeResources;
 use crate::timeouts::PORT_RELEASE_TIMEOUT;
 use crate::transport::Mesh;
 use crate::transport::flow_control::Throttle;
 use crate::transport::handshake::{HandshakeConfig, NodeProfile};
 use crate::transport::heartbeat::HeartbeatThread;
+use crate::{debug_as, strict};
 use std::io;
 use std::mem::take;
 use std::net::SocketAddr;
@@ -790,7 +789,7 @@ fn open_snapshots(
     clusters: &[String],
 ) -> Result<(Arc<SnapshotManager>, CheckedSnapshots), StartError> {
     let failed = |error| StartError::Snapshots { dir: dir.clone(), error };
-    shutdown::check_not_removed(&dir)?;
+    node::check_not_removed(&dir)?;
     let manager = SnapshotManager::open(dir.clone(), every).map_err(failed)?;
     let found = manager.check(clusters)?;
     strict::check(&dir)?;

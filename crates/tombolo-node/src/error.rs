@@ -5,7 +5,7 @@
 
 use crate::acknowledgement::AckTimeout;
 use crate::encoding::error::{DecodeError, EncodeError};
-use crate::memory::warnings::mebibytes;
+use crate::memory::mebibytes;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;

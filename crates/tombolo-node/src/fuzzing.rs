@@ -7,7 +7,7 @@ use crate::encoding::key;
 use crate::encoding::msgpack::{decode as decode_value, encode as encode_value};
 use crate::node::Node;
 use crate::persistence::container::{ContainerKind, ContainerReader, ContainerWriter};
-use crate::persistence::snapshot_file::message;
+use crate::persistence::snapshot::message;
 use crate::timeouts::HANDSHAKE_TIMEOUT;
 use crate::transport::handshake::{self, HandshakeConfig};
 use std::sync::LazyLock;

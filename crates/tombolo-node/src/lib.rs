@@ -60,8 +60,7 @@ mod timeouts;
 mod transport;
 
 pub use acknowledgement::{Ack, AckTimeout, Acked, Receipt};
-pub use backup::format::BackupRecordCounter;
-pub use backup::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS};
+pub use backup::format::{BackupRecordCounter, DATABASE_NUMBERS, FUNCTION_TEXTS};
 pub use backup::save::{TableExport, TableSnapshotReader};
 pub use builder::NodeBuilder;
 pub use callback::events::{EventStream, NodeEvent};
@@ -69,23 +68,19 @@ pub use clock::cluster_time;
 pub use encoding::error::{DecodeError, EncodeError};
 pub use error::{ReadError, StartError, StopReason, WriteError};
 pub use memory::Account;
-pub use node::down_hooks::NodeDownEvent;
-pub use node::health::{NotReady, PingError};
-pub use node::orphans::remove_orphans;
-pub use node::{CreateError, Node};
+pub use node::cleanup::{NodeDownEvent, remove_orphans};
+pub use node::{CreateError, Node, NotReady, PingError};
 pub use persistence::data_dir::check_data_dir;
 pub use pubsub::{LocalTopics, PublishError, Published, SubscribeError, Subscriber};
 pub use scheduling::{block_in_place, has_stayed_busy, runtime};
 #[cfg(feature = "strict")]
 pub use strict::Reservation;
 pub use table::access::Route;
+pub use table::admin::{Choice, GrantedLease};
 pub use table::backend::TableBackend;
-pub use table::conflict::Choice;
-pub use table::leases::GrantedLease;
 pub use table::read::RawRecord;
 pub use table::replication::{Digest, DumpError, Stale};
-pub use table::watch::keys::KeyWatch;
-pub use table::watch::{Cursor, Filter, Watch, WatchEvent, decode_event};
+pub use table::watch::{Cursor, Filter, KeyWatch, Watch, WatchEvent, decode_event};
 pub use table::write::{
     Call, Committed, ForwardReason, LocalOutcome, RawBatch, TransactionBatch, WriteRequest,
 };
@@ -113,6 +108,6 @@ pub mod admin {
 
 /// Types for resolving conflicts between concurrent writes to one key.
 pub mod conflict {
-    pub use crate::callback::functions::{Resolution, Resolver, Sibling, Version};
-    pub use crate::table::conflict::ResolveError;
+    pub use crate::callback::{Resolution, Resolver, Sibling, Version};
+    pub use crate::table::admin::ResolveError;
 }

@@ -18,7 +18,7 @@ use crate::timeouts::SEND_QUEUE_POLL_INTERVAL;
 use crate::transport::Mesh;
 use crate::transport::flow_control::Throttle;
 use crate::transport::link::Link;
-use crate::transport::send_queue::FlowId;
+use crate::transport::writer::FlowId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};

@@ -8,7 +8,7 @@
 //! `node.open::<Table<String, String>>("carts")` opens that table with `merge_only`, and stores
 //! text as Redis clients do. A definition that names another policy is refused.
 
-use crate::codec::{Codec, DecodeError, plain};
+use crate::codec::{self, Codec, DecodeError};
 use crate::database::Database;
 use crate::node::Node;
 use crate::typed::{Bag, Table};
@@ -483,7 +483,7 @@ impl Node {
     ) -> Result<H, CreateError> {
         let definition: Definition<'_, H> = definition.into();
         let Definition { name, named, .. } = definition;
-        let sorts_as_bytes = plain::is_verbatim::<H::Key>();
+        let sorts_as_bytes = codec::is_verbatim::<H::Key>();
         let config = definition.config();
         let raw = self.open_raw(name, config, H::DEFAULT_CONFIG, named, sorts_as_bytes).await?;
         let handle = H::of(raw.clone(), self).map_err(|cause| wrong_types(&raw, &cause))?;

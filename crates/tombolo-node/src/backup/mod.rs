@@ -12,12 +12,9 @@
 //! records; see [`RestoreOptions::adopt_owned`].
 
 pub(crate) mod format;
-pub(crate) mod metadata;
 mod restore;
-mod restore_table;
 pub(crate) mod save;
 
 pub use crate::persistence::container::Damage;
-pub use restore::{Restore, RestoreOptions};
-pub use restore_table::{RestoreError, Restored, RestoredTable};
+pub use restore::{Restore, RestoreError, RestoreOptions, Restored, RestoredTable};
 pub use save::{Backup, BackupError};

@@ -7,8 +7,9 @@
 //!
 //! [`TableExport`] reads the same kind of snapshot as the keys of a Redis database.
 
-use super::format::{self, BackupHeader};
-use super::metadata::{DATABASE_NUMBERS, FUNCTION_TEXTS, saved_numbers, saved_text};
+use super::format::{
+    self, BackupHeader, DATABASE_NUMBERS, FUNCTION_TEXTS, saved_numbers, saved_text,
+};
 use crate::clock::{ClockOffset, now};
 use crate::debug_as;
 use crate::error::WriteError;
@@ -19,8 +20,7 @@ use std::collections::VecDeque;
 use tombolo_core::Millis;
 use tombolo_data::Value;
 use tombolo_data::saved::CollectionSaver;
-use tombolo_store::CowSnapshot;
-use tombolo_store::{ExportLosses, ExportReader, ExportedValue};
+use tombolo_store::{CowSnapshot, ExportLosses, ExportReader, ExportedValue};
 
 /// The backup reads its tables in turns. This is the largest number of steps through one table's
 /// snapshot in a turn. Each step yields a few keys.

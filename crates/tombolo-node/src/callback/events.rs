@@ -7,7 +7,7 @@
 //! The hooks for nodes that go down have a second channel, which carries a [`CleanupGuard`]. The
 //! guard keeps a hook from deleting what the node writes after it has come back.
 
-use super::functions::CallbackRunner;
+use super::CallbackRunner;
 use crate::clock::ClockOffset;
 use futures_core::Stream;
 use std::collections::{BTreeMap, BTreeSet};

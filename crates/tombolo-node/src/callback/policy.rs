@@ -14,7 +14,7 @@
 //! such keys, so that readers treat them as unresolved for a while. The function keeps deciding all
 //! other keys.
 
-use super::functions::{Functions, Resolution, Resolver, Sibling, Version};
+use super::{Functions, Resolution, Resolver, Sibling, Version};
 use crate::clock::{moment, monotonic};
 use crate::encoding::field::Path;
 use parking_lot::Mutex;

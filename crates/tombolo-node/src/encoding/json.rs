@@ -5,16 +5,16 @@
 //! the conversion from JSON copies these details from an *example*: a key or value that the table
 //! already has.
 
+pub(crate) use msgpack::show as show_value;
+
 use super::{key, msgpack};
 use serde_json::value::RawValue;
 use tombolo_core::Kind;
 
-pub(crate) use msgpack::json::show as show_value;
-
 /// Returns a key as JSON. `None` if the bytes are no key of this kind of table.
 pub(crate) fn show_key(kind: Kind, key: &[u8]) -> Option<String> {
     match kind {
-        Kind::OrderedSet => key::json::show(key),
+        Kind::OrderedSet => key::show(key),
         Kind::Set | Kind::Bag => show_value(key, usize::MAX),
     }
 }
@@ -23,14 +23,14 @@ pub(crate) fn show_key(kind: Kind, key: &[u8]) -> Option<String> {
 /// example does not determine them.
 pub(crate) fn write_key(kind: Kind, json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
     match kind {
-        Kind::OrderedSet => key::json::write(json, example),
-        Kind::Set | Kind::Bag => msgpack::json::write_key(json, example),
+        Kind::OrderedSet => key::write(json, example),
+        Kind::Set | Kind::Bag => msgpack::write_key(json, example),
     }
 }
 
 /// Returns the bytes of the value `json`. `None` if it is nested too deeply.
 pub fn write_value(kind: Kind, json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
-    let value = msgpack::json::write_value(json, example)?;
+    let value = msgpack::write_value(json, example)?;
     // A bag identifies an object by its bytes, which must not depend on the order of fields.
-    if kind == Kind::Bag { msgpack::read::sorted(&value) } else { Some(value) }
+    if kind == Kind::Bag { msgpack::sorted(&value) } else { Some(value) }
 }

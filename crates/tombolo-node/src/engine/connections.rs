@@ -18,8 +18,8 @@
 //! [`UnauthenticatedTasks`]. A real node sends its hello, the first message of the handshake, at
 //! once. So its handshake finishes before its connection becomes the oldest.
 
-use super::reader::input::ConnectionError;
-use super::{Engine, reader};
+use super::Engine;
+use super::reader::{self, ConnectionError};
 use crate::lifecycle::Lifecycle;
 use crate::membership::discovery;
 use crate::timeouts::{

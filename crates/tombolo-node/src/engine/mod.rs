@@ -26,19 +26,15 @@
 
 pub(crate) mod connections;
 mod failure_detection;
-mod forwarding;
-mod leading;
 mod notices;
-mod reader;
-#[cfg(feature = "strict")]
-mod strict_tables;
+pub(crate) mod reader;
+mod requests;
 pub(crate) mod tasks;
 
 use crate::callback::Callbacks;
 use crate::clock::{self, monotonic};
 use crate::error::StopReason;
-use crate::leader::Sequencer;
-use crate::leader::procedures::Procedures;
+use crate::leader::{Procedures, Sequencer};
 use crate::lifecycle::Lifecycle;
 use crate::links::{Links, Unflushed};
 use crate::membership::admission::Admission;
@@ -52,12 +48,16 @@ use crate::table::{NodeResources, RawTable};
 use crate::transport::Mesh;
 use crate::transport::flow_control::Throttle;
 use crate::transport::handshake::HandshakeConfig;
+#[cfg(feature = "strict")]
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
+#[cfg(feature = "strict")]
+use tombolo_core::Notice;
 use tombolo_core::{
     CreateTableError, Effect, Event, LivenessTimeouts, Millis, Node, NodeId, TableConfig,
     TableConfigMismatch, TableId, TableView,
@@ -402,6 +402,43 @@ impl Engine {
         let mut node = self.machine.lock();
         let effects = node.leave();
         self.carry_out(&node, effects);
+    }
+}
+
+#[cfg(feature = "strict")]
+impl Engine {
+    /// Makes `tables` available under their names, and drops all other strict tables.
+    pub(crate) fn publish_strict_tables(
+        self: &Arc<Self>,
+        node: &mut Node<RegistryHost>,
+        tables: &[&RawTable],
+    ) {
+        for table in node.tables().retain_strict(tables) {
+            self.notice(node, Notice::Dropped { table });
+        }
+        node.tables().name_strict(tables);
+        self.reserve_strict_names(
+            node,
+            tables.iter().map(|table| table.name().to_owned()).collect(),
+        );
+    }
+
+    /// Reserves `names` for strict tables. Another table with such a name is *shadowed*: it is
+    /// still replicated, but users find it under a different name.
+    pub(crate) fn reserve_strict_names(
+        self: &Arc<Self>,
+        node: &mut Node<RegistryHost>,
+        names: BTreeSet<String>,
+    ) {
+        node.tables().shadow(names.clone());
+        let effects = node.set_strict_names(monotonic(), names);
+        self.carry_out(node, effects);
+    }
+
+    /// Logs that a strict table was altered, and tells the application.
+    pub(crate) fn notify_altered(self: &Arc<Self>, node: &Node<RegistryHost>, table: &RawTable) {
+        let config = table.config();
+        self.notice(node, Notice::Altered { table: table.id(), config });
     }
 }
 

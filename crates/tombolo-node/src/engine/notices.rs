@@ -32,7 +32,7 @@ use crate::callback::policy::describe_missing_function;
 use crate::clock::monotonic;
 use crate::error::StopReason;
 use crate::membership;
-use crate::memory::warnings::cannot_merge;
+use crate::memory::cannot_merge;
 use crate::registry::RegistryHost;
 use crate::table::{FunctionState, RawTable};
 use std::sync::Arc;

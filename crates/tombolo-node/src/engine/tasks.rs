@@ -13,9 +13,8 @@
 use super::failure_detection::{self, LinkMonitor};
 use super::{DialRequests, Engine, connections};
 use crate::clock::{monotonic, wall};
-use crate::registry::maintenance::{IdleTables, MemoryMonitor};
+use crate::registry::{IdleTables, MemoryMonitor};
 use crate::scheduling::yield_cpu;
-
 use crate::timeouts::{
     CONFLICT_FUNCTION_POLL_INTERVAL, GC_INTERVAL, JOINING_MEMORY_POLL_INTERVAL,
     MEMORY_POLL_INTERVAL, NAME_REFUSAL_EXPIRY, STALENESS_PING_INTERVAL, SYNC_TIME_SLICE,

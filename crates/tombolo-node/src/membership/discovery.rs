@@ -16,8 +16,7 @@
 //!
 //! The module also keeps the result of dialling each address, for the status.
 
-use crate::callback::Callbacks;
-use crate::callback::functions::CallbackRunner;
+use crate::callback::{CallbackRunner, Callbacks};
 use crate::clock::monotonic_system_time;
 use crate::lifecycle::Lifecycle;
 use crate::timeouts::{

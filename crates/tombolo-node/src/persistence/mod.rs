@@ -8,4 +8,3 @@
 pub(crate) mod container;
 pub(crate) mod data_dir;
 pub(crate) mod snapshot;
-pub(crate) mod snapshot_file;

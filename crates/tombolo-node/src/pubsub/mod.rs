@@ -19,33 +19,30 @@
 //! a notice that a message was dropped. A *cuts off* the subscribers of `news`: their subscriptions
 //! end, so they know that they must subscribe again and reload their data.
 
-mod inbox;
 mod index;
-mod outbox;
 mod peer;
 mod subscriber;
 
-pub use inbox::Published;
 pub use index::SubscribeError;
-pub use subscriber::{LocalTopics, Subscriber};
+pub use subscriber::{LocalTopics, Published, Subscriber};
 
 use crate::memory::Memory;
 use crate::timeouts::{PUBSUB_PEER_EXPIRY, PUBSUB_TICK, SUBSCRIPTION_SYNC_TIMEOUT};
 use crate::transport::Mesh;
 use crate::transport::link::Link;
 use bytes::Bytes;
-use inbox::Inbox;
 use index::{SubscriptionIndex, WEIGHT_LIMIT, check_name, read, weight, write};
-use outbox::{
-    ENVELOPE_PREFIX, EarlyCopy, EarlyQueue, EnvelopeHeader, ItemKind, PeerRoute, StreamStep,
-};
 use parking_lot::{Mutex, RwLock};
-use peer::{PeerScope, PubsubPeer, StreamPosition, frame};
+use peer::{
+    ENVELOPE_PREFIX, EarlyCopy, EarlyQueue, EnvelopeHeader, ItemKind, PeerRoute, PeerScope,
+    PubsubPeer, StreamPosition, StreamStep, frame,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
+use subscriber::Inbox;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tombolo_core::Incarnation;
@@ -456,8 +453,8 @@ impl Topics {
         if !matches!(header.step, StreamStep::Early { .. }) {
             onward.publish(header.packet(message));
             self.mesh.schedule_flush();
-        } else if outbox::free_bytes(&onward) > 0 {
-            outbox::send_early_copy(&onward, &header, message);
+        } else if peer::free_bytes(&onward) > 0 {
+            peer::send_early_copy(&onward, &header, message);
             onward.flush_control();
         }
         Some(())

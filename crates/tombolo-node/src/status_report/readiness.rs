@@ -6,7 +6,7 @@
 //! fails instead of waiting for ever.
 
 use crate::engine::Engine;
-use crate::memory::warnings::{cannot_merge, mebibytes};
+use crate::memory::{cannot_merge, mebibytes};
 use crate::status_report;
 use crate::timeouts::{JOIN_FAILURE_TIMEOUT, JOIN_POLL_INTERVAL, JOIN_REFUSAL_TIMEOUT};
 use std::time::Duration;

@@ -6,7 +6,7 @@
 //! The tests use the status, and the [`NodeProfile`] that each node sends in its handshake. Linked
 //! nodes have the same profiles, so they report the same risks.
 
-use crate::memory::warnings::mebibytes;
+use crate::memory::mebibytes;
 use crate::table::RawTable;
 use crate::transport::handshake::NodeProfile;
 use std::collections::BTreeMap;

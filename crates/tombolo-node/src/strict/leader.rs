@@ -24,16 +24,16 @@
 //! member ids.
 
 use super::catalog::{Catalog, CatalogChange};
-use super::epochs::{LeaderEpoch, NO_EPOCH};
 use super::requests::ServingAnnouncement;
 use super::state::{
-    LogCommand, RequestRefusal, Strict, StrictMessage, clocks, encode, executed_reply,
+    LeaderEpoch, LogCommand, NO_EPOCH, RequestRefusal, Strict, StrictMessage, clocks, encode,
+    executed_reply,
 };
 use super::timeline::TimeReport;
 use crate::leader::{Backend, Job, JobBatch, Sequencer};
 use crate::table::{Execution, RawTable};
 use crate::timeouts::{RESERVATION_TTL, STRICT_EXPIRY_INTERVAL, STRICT_TICK};
-use crate::transport::send_queue::{FlowId, MIN_TURN};
+use crate::transport::writer::{FlowId, MIN_TURN};
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::ops::ControlFlow;

@@ -32,17 +32,13 @@
 //!
 //! A build without the Cargo feature `strict` compiles `disabled.rs` in place of this module.
 
-mod apply;
 mod catalog;
-mod catalog_changes;
-mod epochs;
 mod host;
 mod leader;
 mod requests;
 mod state;
 mod timeline;
-mod visible_catalog;
 
-pub use catalog_changes::Reservation;
 pub(crate) use host::{check, start};
+pub use requests::Reservation;
 pub(crate) use state::Strict;

@@ -11,10 +11,8 @@
 //! follows it as raw bytes, so that a large value need not be encoded again. `postcard` identifies
 //! a variant by its position, so the order of the variants is part of the disk and wire formats.
 
-use super::catalog::Catalog;
-use super::epochs::{Epochs, LeaderEpoch};
+use super::catalog::{Catalog, VisibleCatalog};
 use super::timeline::{ClockReadings, TimeReport, Timeline};
-use super::visible_catalog::VisibleCatalog;
 use crate::clock::{monotonic, now, wall};
 use crate::engine::Engine;
 use crate::leader::Sequencer;
@@ -30,6 +28,9 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tombolo_core::{ExecutedReply, Incarnation, Refused, Reply, RequestId, TableId};
 use tombolo_raft::{Group, Stage};
+
+/// The id that no leader epoch has.
+pub(super) const NO_EPOCH: u64 = 0;
 
 /// Returns the readings of this node's clocks.
 pub(super) fn clocks() -> ClockReadings {
@@ -345,6 +346,80 @@ pub(super) fn executed_reply(payload: &[u8]) -> Reply {
 
 pub(super) fn encode(head: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(head).expect("a vector takes any size")
+}
+
+/// A span of the log in which one process executes all requests. A Raft term has one or more.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(super) struct LeaderEpoch {
+    /// A random number, or [`NO_EPOCH`] before the first epoch.
+    pub(super) id: u64,
+    /// The incarnation of the leader.
+    pub(super) leader: u64,
+}
+
+/// The two leader epochs that this node knows: `applied`, the last one that has begun in its log,
+/// and `claimed`, the one that it has proposed as the Raft leader.
+///
+/// Invariant: `applied` changes only together with a reply to all waiting callers. So a caller that
+/// has registered while it [borrowed](Epochs::applied) an epoch always learns when that epoch ends.
+///
+/// Invariant: `claimed` changes only by [`Epochs::resign`] with its id, or by a newer
+/// [`Epochs::claim`]. So a late failure in an old epoch never ends a newer epoch. `claimed` can
+/// stay set after this node has lost the Raft leadership. That is harmless, because Raft then
+/// commits none of its entries, and confirms none of its reads.
+#[derive(Default)]
+pub(super) struct Epochs {
+    applied: watch::Sender<LeaderEpoch>,
+    claimed: watch::Sender<u64>,
+}
+
+impl Epochs {
+    /// Returns the epoch of the last applied entry. The result holds a read lock, so no new epoch
+    /// can begin until it is dropped.
+    pub(super) fn applied(&self) -> watch::Ref<'_, LeaderEpoch> {
+        self.applied.borrow()
+    }
+
+    pub(super) fn watch_applied(&self) -> watch::Receiver<LeaderEpoch> {
+        self.applied.subscribe()
+    }
+
+    /// Records that this node has applied the `Begin` entry of `epoch`. Calls `reply_to_callers`,
+    /// which must answer the waiting requests of the old epoch, before any request can be sent in
+    /// the new one.
+    pub(super) fn begin(&self, epoch: LeaderEpoch, reply_to_callers: impl FnOnce()) {
+        self.applied.send_modify(|applied| {
+            *applied = epoch;
+            reply_to_callers();
+        });
+    }
+
+    /// Returns the id of the epoch whose requests this node accepts, or [`NO_EPOCH`].
+    pub(super) fn claimed(&self) -> u64 {
+        *self.claimed.borrow()
+    }
+
+    pub(super) fn watch_claimed(&self) -> watch::Receiver<u64> {
+        self.claimed.subscribe()
+    }
+
+    /// Accepts the requests of the epoch `id` from now on, and no others.
+    pub(super) fn claim(&self, id: u64) {
+        debug_assert_ne!(id, NO_EPOCH, "a claimed epoch has an id");
+        self.claimed.send_replace(id);
+    }
+
+    /// Stops executing the requests of the epoch `id`, unless a newer epoch is claimed already. The
+    /// requesters send the waiting requests again in the next epoch.
+    pub(super) fn resign(&self, id: u64) {
+        self.claimed.send_if_modified(|claimed| {
+            let is_claimed = *claimed == id;
+            if is_claimed {
+                *claimed = NO_EPOCH;
+            }
+            is_claimed
+        });
+    }
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@
 //! except for peers that are unresponsive or do not keep up, and in a `zonal` table for the peers
 //! in other sites.
 
-use super::work_lists::WorkListHandle;
+use super::state::WorkListHandle;
 use crate::acknowledgement::Receipt;
 use crate::transport::delegation::Delegation;
 use arc_swap::ArcSwap;

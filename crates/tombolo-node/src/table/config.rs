@@ -10,7 +10,7 @@
 
 use super::backend::TableBackend;
 use crate::acknowledgement::Receipt;
-use crate::callback::functions::Functions;
+use crate::callback::Functions;
 use crate::callback::policy::{ConflictResolver, has_function};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;

@@ -44,33 +44,27 @@
 
 pub(crate) mod access;
 pub(crate) mod acks;
+pub(crate) mod admin;
 pub(crate) mod backend;
-mod bag;
 pub(crate) mod config;
-pub(crate) mod conflict;
-pub(crate) mod eviction;
 pub(crate) mod forwarding;
-pub(crate) mod leases;
 pub(crate) mod long_transaction;
 pub(crate) mod read;
 pub(crate) mod replication;
 pub(crate) mod state;
-#[cfg(feature = "strict")]
-mod strict_log;
 pub(crate) mod take;
 pub(crate) mod watch;
-pub(crate) mod work_lists;
+pub(crate) mod watch_hub;
 pub(crate) mod write;
 
-pub use access::PauseGuard;
 pub(crate) use config::FunctionState;
 pub use read::Value;
 pub(crate) use write::Execution;
 
 use crate::acknowledgement::Receipt;
 use crate::callback::events::CleanupGuard;
-use crate::callback::functions::{Functions, Resolver, Version};
 use crate::callback::policy::ConflictResolver;
+use crate::callback::{Functions, Resolver, Version};
 use crate::clock::{ClockOffset, moment, monotonic, now, now_and_nanos};
 use crate::debug_as;
 use crate::encoding::shape::Shape;
@@ -80,28 +74,30 @@ use crate::handle::Handle;
 use crate::memory::Memory;
 use crate::scheduling::LockContention;
 use crate::strict::Strict;
-use crate::timeouts::MULTI_TABLE_LOCK_TIMEOUT;
+use crate::timeouts::{EVICTION_LOCK_TIMEOUT, MULTI_TABLE_LOCK_TIMEOUT};
 use crate::transport::Mesh;
-use access::WriteAccess;
+use access::{PauseQueue, QueueEntry, WriteAccess};
 use acks::AckTracker;
 use backend::TableBackend;
 use config::{LiveConfig, ResolutionPasses, TableIdentity, rules};
-use eviction::EvictableTables;
 use forwarding::UnsentRequests;
-use state::{KeyWaitQueues, LockedState, NotifyingGuard, NotifyingLock, TableClock};
+use parking_lot::RwLock;
+use state::{KeyWaitQueues, LockedState, NotifyingGuard, NotifyingLock, TableClock, WorkLists};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
+use tokio::sync::SemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    ConfigHistory, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Policy, SweepScope,
-    Table, TableConfig, TableId, TooOld,
+    ConfigHistory, Evict, Incarnation, KeyChange, Kind, Message, Millis, NewTable, Policy,
+    SweepScope, Table, TableConfig, TableId, TooOld,
 };
-use tombolo_data::{DueCollection, TableRules};
+use tombolo_data::{DueCollection, NeighbourTables, Records, TableRules, Victim};
 use tombolo_status::PauseStatus;
 use tombolo_store::{ConcurrentStore, CowSnapshot, Reader, SnapshotUnit};
-use watch::hub::WatchHub;
-use work_lists::WorkLists;
+use watch_hub::WatchHub;
 
 /// Number of times that a transaction is tried without the table's lock. An attempt fails if
 /// another writer changes a key that it has read. The next attempt after these takes the lock, so
@@ -901,33 +897,177 @@ impl RawTable {
     }
 }
 
-/// The configuration and size of a table, and the nodes that have it. Returned by
-/// [`RawTable::info`].
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct TableInfo {
-    /// Name of the table.
-    pub name: String,
-    /// How the table stores its keys: unsorted, sorted, or with several values for each key.
-    pub kind: Kind,
-    /// Policy for concurrent writes.
-    pub policy: Policy,
-    /// The entire configuration.
-    pub config: TableConfig,
-    /// Number of stored records: see [`RawTable::len`].
-    pub records: usize,
-    /// Bytes of all keys and values, and about 40 more for each record.
-    pub bytes: usize,
-    /// Names of the linked nodes that also have the table.
-    pub other_nodes: Vec<String>,
-    /// Names of those `other_nodes` with which this node has finished syncing the table.
-    pub joined: Vec<String>,
-    /// Name of the leader. During a network partition, this is the leader of this node's side.
-    pub leader: String,
-    /// True if the table accepts writes on this node.
-    pub writable: bool,
-    /// Set while the application or an operator has paused the table's writes on this node.
-    pub paused: Option<PauseStatus>,
+impl RawTable {
+    /// Pauses the table on this node until the guard is dropped. That also happens when the task
+    /// that owns the guard ends, panics or is aborted. With several guards the pause lasts until
+    /// the last one is dropped.
+    ///
+    /// During the pause:
+    ///
+    /// - Local writes fail with [`WriteError::Paused`]. [`RawTable::unpaused`] and the writes of
+    ///   typed tables wait instead, in the order in which they came.
+    /// - Writes of other nodes are neither applied nor acknowledged. A writer on another node that
+    ///   requires [`Ack::All`](crate::Ack::All) waits until its timeout.
+    /// - The table requests no syncs, and expired values are hidden but not removed.
+    /// - Reads continue, and the table still responds to the sync requests of other nodes.
+    /// - If this node is the leader, the operations that need the leader, such as increments, wait
+    ///   on all nodes.
+    /// - If another node is the leader and writes during the pause, this node misses those writes.
+    ///   Should that leader fail, no new leader can take over until this node has them.
+    ///
+    /// After the pause the table syncs with every linked node. A long pause costs a sync, but no
+    /// memory.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use tombolo_node::{TableConfig, Node, WriteError};
+    /// # let node = Node::builder().name("a").listen("127.0.0.1:0".parse()?).start().await?;
+    /// let table = node.raw_table_with("stock", TableConfig::default()).await?;
+    /// let guard = table.pause();
+    /// assert_eq!(table.insert(b"nails", b"7", None), Err(WriteError::Paused));
+    /// drop(guard);
+    /// let turn = table.unpaused().await?;
+    /// table.insert(b"nails", b"7", None)?;
+    /// # drop(turn);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn pause(&self) -> PauseGuard {
+        self.pause_queue().add_guard(|| self.engine().machine().lock().pause(self.id()));
+        PauseGuard { table: self.clone() }
+    }
+
+    /// Returns true if a new writer would have to wait: the table is paused, or writers from an
+    /// earlier pause are still queued. It costs one atomic load.
+    #[inline]
+    pub fn is_paused(&self) -> bool {
+        !self.pause_queue().is_free()
+    }
+
+    /// Waits until the table is not paused and every writer that began to wait earlier has written.
+    /// Returns this writer's turn: drop it after the write, so that the next writer can go. If
+    /// there is nothing to wait for, the call costs one load of an atomic.
+    ///
+    /// The table may be paused again while the turn is held. The write then fails with
+    /// [`WriteError::Paused`], and the caller should wait again.
+    ///
+    /// # Errors
+    ///
+    /// [`WriteError::TableDropped`] if the table is dropped first, [`WriteError::Stopped`] if the
+    /// node stops.
+    ///
+    /// # Cancel safety
+    ///
+    /// A dropped call loses its position in the queue.
+    pub async fn unpaused(&self) -> Result<impl Send + use<'_>, WriteError> {
+        let pause_queue = self.pause_queue();
+        if pause_queue.is_free() {
+            return Ok(WriterTurn { pause_queue, _position: None });
+        }
+        self.enqueue_writer(pause_queue).await
+    }
+
+    /// Joins the queue, and waits until this writer is the first and the table is not paused.
+    async fn enqueue_writer<'t>(
+        &self,
+        pause_queue: &'t PauseQueue,
+    ) -> Result<WriterTurn<'t>, WriteError> {
+        // Count this writer as waiting now, so that later writers queue behind it.
+        let entry = QueueEntry::new(pause_queue);
+        let permit = self.while_running(pause_queue.wait_until_first()).await?;
+        self.while_running(pause_queue.wait_until_unpaused()).await?;
+        Ok(WriterTurn { pause_queue, _position: Some((permit, entry)) })
+    }
+
+    /// Calls `write` once the table has finished its initial sync and is not paused, and all
+    /// writers that began to wait earlier have written. If `write` fails because the table was
+    /// paused again, it is retried after that pause, and keeps its position in the queue.
+    pub async fn in_turn<R>(
+        &self,
+        mut write: impl FnMut() -> Result<R, WriteError>,
+    ) -> Result<R, WriteError> {
+        // Fast path: nearly always the table is open and not paused, and no future is needed.
+        if self.is_writable() && self.pause_queue().is_free() {
+            match write() {
+                Err(WriteError::Paused) => {}
+                done => return done,
+            }
+        }
+        // Boxed, so that this rare wait does not enlarge the future of every write.
+        Box::pin(self.wait_for_turn(write)).await
+    }
+
+    async fn wait_for_turn<R>(
+        &self,
+        mut write: impl FnMut() -> Result<R, WriteError>,
+    ) -> Result<R, WriteError> {
+        self.writable().await?;
+        let turn = self.enqueue_writer(self.pause_queue()).await?;
+        loop {
+            match write() {
+                Err(WriteError::Paused) => {
+                    self.while_running(turn.pause_queue.wait_until_unpaused()).await?;
+                }
+                done => return done,
+            }
+        }
+    }
+
+    /// Returns the error for a write that timed out in [`RawTable::in_turn`]. The error names what
+    /// the write was waiting for: the end of a pause, or the end of the table's initial sync.
+    #[inline]
+    pub fn wait_timeout_error(&self) -> WriteError {
+        if self.is_writable() { WriteError::Paused } else { WriteError::NotReady }
+    }
+
+    /// Awaits `wait`, but fails if the node stops or the table is dropped first.
+    async fn while_running<R>(&self, wait: impl Future<Output = R>) -> Result<R, WriteError> {
+        tokio::select! {
+            // Prefer a completed wait, even if the node stops at the same moment.
+            biased;
+            done = wait => Ok(done),
+            () = self.access().running().cancelled() => {
+                let is_dropped = self.is_dropped();
+                Err(if is_dropped { WriteError::TableDropped } else { WriteError::Stopped })
+            }
+        }
+    }
+
+    fn pause_queue(&self) -> &PauseQueue {
+        self.access().pause_queue()
+    }
+}
+
+impl RawTable {
+    /// Keeps the table listed in the [`EvictableTables`] exactly while this node may evict its
+    /// keys. For example, an `ordered` table is added when this node becomes its leader, and
+    /// removed when another node takes over.
+    pub(crate) fn update_evictable(&self, locked: &mut LockedState) {
+        let Some(is_evictable) = locked.update_evictable(self.is_writable()) else { return };
+        match is_evictable {
+            true => self
+                .state
+                .resources
+                .evictable_tables
+                .0
+                .write()
+                .insert(self.id(), Arc::downgrade(&self.state)),
+            false => self.state.resources.evictable_tables.0.write().remove(&self.id()),
+        };
+    }
+
+    /// Tells the peers which keys were used since the last call. Every node tracks usage, because
+    /// any node may become the leader. The report is best effort: a peer whose connection has a
+    /// backlog does not get it.
+    pub(crate) fn report_uses(&self) {
+        let uses = self.state.records.take_uses();
+        let links = self.state.locked.lock().peers().links().to_vec();
+        for link in links.iter().filter(|link| !uses.is_empty() && link.topics().waiting() == 0) {
+            link.topics().push_message(|out| tombolo_wire::encode_key_usage(out, self.id(), &uses));
+            link.flush_topics();
+        }
+    }
 }
 
 /// Starts a copy-on-write snapshot of each table, all at the same moment, for a backup or an
@@ -965,4 +1105,105 @@ pub(crate) fn snapshot_all(tables: &[RawTable]) -> Result<(Vec<CowSnapshot>, Mil
 fn snapshot_budget(table: &RawTable) -> usize {
     let node_limit = (table.memory().max_request_bytes() / 16).max(MIN_SNAPSHOT_BUDGET);
     (table.state.records.bytes() / 4).max(SMALL_TABLE_SNAPSHOT_BUDGET).min(node_limit)
+}
+
+/// The configuration and size of a table, and the nodes that have it. Returned by
+/// [`RawTable::info`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct TableInfo {
+    /// Name of the table.
+    pub name: String,
+    /// How the table stores its keys: unsorted, sorted, or with several values for each key.
+    pub kind: Kind,
+    /// Policy for concurrent writes.
+    pub policy: Policy,
+    /// The entire configuration.
+    pub config: TableConfig,
+    /// Number of stored records: see [`RawTable::len`].
+    pub records: usize,
+    /// Bytes of all keys and values, and about 40 more for each record.
+    pub bytes: usize,
+    /// Names of the linked nodes that also have the table.
+    pub other_nodes: Vec<String>,
+    /// Names of those `other_nodes` with which this node has finished syncing the table.
+    pub joined: Vec<String>,
+    /// Name of the leader. During a network partition, this is the leader of this node's side.
+    pub leader: String,
+    /// True if the table accepts writes on this node.
+    pub writable: bool,
+    /// Set while the application or an operator has paused the table's writes on this node.
+    pub paused: Option<PauseStatus>,
+}
+
+/// Keeps a table paused on this node until the guard is dropped. Returned by
+/// `Table::pause`.
+#[must_use = "the pause ends as soon as the guard is dropped"]
+pub struct PauseGuard {
+    table: RawTable,
+}
+
+debug_as!(PauseGuard, guard, table: guard.table.name());
+
+impl Drop for PauseGuard {
+    fn drop(&mut self) {
+        let table = &self.table;
+        table.pause_queue().remove_guard(|| {
+            let id = table.id();
+            let Ok(()) =
+                table.engine().command::<Infallible>(|node, now| Ok(node.unpause(now, id)));
+        });
+    }
+}
+
+/// A writer's permission to write, from [`RawTable::unpaused`]. Dropping it admits the next writer
+/// in the queue.
+struct WriterTurn<'t> {
+    pause_queue: &'t PauseQueue,
+    /// The writer's position at the head of the queue. `None` if the writer did not have to wait.
+    _position: Option<(SemaphorePermit<'t>, QueueEntry<'t>)>,
+}
+
+/// The tables in which this node may evict keys now: they have an eviction policy, and this node
+/// may write to them.
+///
+/// Lock order: this lock may be taken while a table's lock is held.
+#[derive(Default)]
+pub(crate) struct EvictableTables(RwLock<BTreeMap<TableId, Weak<TableState>>>);
+
+impl EvictableTables {
+    /// Evicts about `bytes` bytes, from any of the tables. Returns false if there is no such table.
+    pub(crate) fn evict(&self, bytes: usize) -> bool {
+        let first = self.0.read().values().find_map(RawTable::upgrade);
+        first.inspect(|table| table.with_writer(|writer| writer.evict(bytes))).is_some()
+    }
+
+    /// Evicts the keys that a write has chosen in other tables than its own, to free memory. If
+    /// such a table stays locked for too long, its keys are skipped. Waiting could deadlock,
+    /// because this thread itself may hold that lock.
+    #[cold]
+    pub(crate) fn evict_displaced(&self, displaced: Vec<(TableId, Victim)>) {
+        let mut victims: BTreeMap<TableId, Vec<Victim>> = BTreeMap::new();
+        displaced.into_iter().for_each(|(id, victim)| victims.entry(id).or_default().push(victim));
+        for (id, victims) in victims {
+            let Some(table) = self.0.read().get(&id).and_then(RawTable::upgrade) else { continue };
+            let Some(mut locked) = table.state.locked.try_lock_for(EVICTION_LOCK_TIMEOUT) else {
+                continue;
+            };
+            table.write_to(&mut locked, |writer| writer.evict_victims(&victims));
+        }
+    }
+}
+
+impl NeighbourTables for RawTable {
+    fn for_each(&self, visit: &mut dyn FnMut(TableId, Evict, &dyn Records)) {
+        let evictable_tables = self.state.resources.evictable_tables.0.read();
+        for table in evictable_tables
+            .values()
+            .filter_map(RawTable::upgrade)
+            .filter(|it| it.id() != self.id())
+        {
+            visit(table.id(), table.rules().evict, &table.state.records);
+        }
+    }
 }

@@ -27,7 +27,7 @@ use super::long_transaction::supervised_meter;
 use super::write::{RecordsVersion, TransactionBatch};
 use super::{OPTIMISTIC_RUNS, RawTable};
 use crate::acknowledgement::Receipt;
-use crate::clock::{ClockOffset, now_and_nanos};
+use crate::clock::{ClockOffset, now, now_and_nanos};
 use crate::encoding::json;
 use crate::error::{ReadError, WriteError};
 use serde_json::value::{RawValue, to_raw_value};
@@ -37,6 +37,7 @@ use std::ops::{Bound, ControlFlow, Deref};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tombolo_core::{Encoding, EntryRef, Kind};
+use tombolo_data::encoding::composite;
 use tombolo_data::{
     Aspect, AtomicOp, Edit, StringValue, Subject, Transaction, TransactionContext, stored,
 };
@@ -621,6 +622,123 @@ impl RawTable {
         } else {
             ordered.range(from, to, self.now(), visit);
         }
+    }
+}
+
+/// The reads of bags: tables in which a key has any number of distinct values, called *objects*.
+///
+/// Each object is a record of its own (rule "Bags"). Its key in the store is a *composite key*: the
+/// bag's key, followed by the object's identity. So if node A adds `red` to `colours` while node B
+/// adds `blue`, they write different records, and there is no conflict. The store keeps composite
+/// keys sorted, so that the objects of one key lie together.
+///
+/// Normally an object is its own identity. If the table's policy names a *secondary key*, the
+/// identity is that field of the object, and the entire object is stored as the record's value.
+impl RawTable {
+    /// Calls `visit` with every value (*object*) that `key` has in a bag. The objects come in the
+    /// order of their bytes, or of their [secondary key](RawTable::has_secondary_key) if the bag
+    /// has one. It takes no lock. Does nothing if the table is not a bag.
+    pub fn for_objects(&self, key: &[u8], mut visit: impl FnMut(&[u8])) {
+        let has_secondary_key = self.has_secondary_key();
+        self.walk_key(key, |composite, value| {
+            if let Some((_, identity)) = composite::decode(composite) {
+                visit(if has_secondary_key { value } else { identity });
+            }
+            ControlFlow::Continue(())
+        });
+    }
+
+    /// Returns the size of an object's record in bytes, key and value together.
+    #[inline]
+    pub fn object_size(&self, key: &[u8], object: &[u8]) -> usize {
+        let (composite, value) = self.record_of_object(key, object);
+        composite.len() + value.len()
+    }
+
+    /// Returns the number of values (*objects*) that `key` has in a bag, without expired or hidden
+    /// ones.
+    #[inline]
+    pub fn count_objects(&self, key: &[u8]) -> usize {
+        let bag = tombolo_data::Records::bag(self.records(), &mut |_| true);
+        bag.and_then(|bag| bag.objects(key, now())).map_or(0, |objects| objects.count())
+    }
+
+    /// Returns the expiry of an object of a bag. `None` if the object is not there or does not
+    /// expire.
+    #[inline]
+    pub fn object_expires(&self, key: &[u8], object: &[u8]) -> Option<SystemTime> {
+        let (composite, value) = self.record_of_object(key, object);
+        self.read(&composite, |record| record.filter(|record| record.value == value)?.expires)
+    }
+
+    /// Returns true if the table is a bag whose conflict policy names a *secondary key*: a field
+    /// that identifies each object, such as a device id. A key then has at most one object for each
+    /// value of that field. Otherwise objects are identified by all their bytes.
+    #[inline]
+    pub fn has_secondary_key(&self) -> bool {
+        self.conflict_resolver().objects.0.is_some()
+    }
+
+    /// Returns all values (*objects*) that `key` has in a bag.
+    pub fn objects(&self, key: &[u8]) -> Vec<Vec<u8>> {
+        let mut objects = Vec::new();
+        self.for_objects(key, |object| objects.push(object.to_vec()));
+        objects
+    }
+
+    /// True if the key of a bag has the object.
+    pub fn contains_object(&self, key: &[u8], object: &[u8]) -> bool {
+        let (composite, value) = self.record_of_object(key, object);
+        self.kind() == Kind::Bag
+            && self.records().read(&composite, now, |entry| {
+                entry.is_some_and(|entry| entry.value == Some(value))
+            })
+    }
+
+    /// Splits a record of a bag, as [`scan`](RawTable::scan) shows it, into its key and its object.
+    /// Returns `None` if the table is not a bag.
+    pub fn object_at<'r>(
+        &self,
+        stored_key: &'r [u8],
+        record: RawRecord<'r>,
+    ) -> Option<(Cow<'r, [u8]>, &'r [u8])> {
+        if self.kind() != Kind::Bag {
+            return None;
+        }
+        let (key, identity) = composite::decode(stored_key)?;
+        Some((key, if self.has_secondary_key() { record.value } else { identity }))
+    }
+
+    /// Returns the stored key and value of the record for one object of a bag. The stored key is a
+    /// *composite key*: `key`, followed by the object or by the field that identifies it.
+    pub fn record_of_object<'o>(&self, key: &[u8], object: &'o [u8]) -> (Vec<u8>, &'o [u8]) {
+        self.conflict_resolver().objects.record_of(key, object)
+    }
+
+    /// Returns the keys under which the store keeps the objects of `key`, one for each object, in
+    /// order.
+    pub(crate) fn composites(&self, key: &[u8]) -> Vec<Vec<u8>> {
+        let mut composites = Vec::new();
+        self.walk_key(key, |composite, _| {
+            composites.push(composite.to_vec());
+            ControlFlow::Continue(())
+        });
+        composites
+    }
+
+    /// Calls `visit` with the stored key and value of each record that contains an object of `key`,
+    /// until `visit` returns `Break`.
+    fn walk_key(&self, key: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
+        if self.kind() != Kind::Bag {
+            return;
+        }
+        let mut prefix = Vec::with_capacity(key.len() + 2);
+        composite::prefix(&mut prefix, key);
+        let upper = composite::upper(&prefix);
+        let to = upper.as_ref().map(Vec::as_slice);
+        self.in_order(Bound::Included(&prefix), to, false, |composite, record| {
+            visit(composite, record.value)
+        });
     }
 }
 

@@ -17,6 +17,8 @@
 use super::state::LockedState;
 use super::{RawTable, Value};
 use crate::acknowledgement::{Ack, AckTimeout, Acked, Receipt};
+#[cfg(feature = "strict")]
+use crate::clock::ClockOffset;
 use crate::scheduling::yield_cpu;
 use crate::timeouts::SHORT_ACK_TIMEOUT;
 use crate::transport::FlushClaim;
@@ -33,7 +35,11 @@ use tombolo_core::{
     Incarnation, Kind, Message, OpArrival, OpRef, Store, Table, TableId, VersionVector, WalkCursor,
     fingerprint_of, part_of,
 };
+#[cfg(feature = "strict")]
+use tombolo_core::{InstalledDots, Millis, RequestId};
 use tombolo_data::encoding::composite;
+#[cfg(feature = "strict")]
+use tombolo_data::{LogEntry, LogEntryBuilder, LogMismatch, LogPosition, Records};
 use tombolo_io::timer::{self, sleep};
 use tombolo_status::{Convergence, Freshness, NodeConvergence, StrictStatus};
 use tombolo_wire::{DumpPage, DumpRecord, DumpRequest};
@@ -44,6 +50,17 @@ const LOCAL_WRITE_BUDGET: usize = 16;
 
 /// Number of records that a dump of the local replica copies before it yields to other tasks.
 const RECORDS_PER_DUMP_STEP: usize = 1_024;
+
+/// Approximate size of one write in a log entry, in bytes.
+const ENTRY_BYTES_PER_WRITE: usize = 32;
+
+/// Approximate number of copies of an entry that exist while it goes to the disk and to the
+/// followers.
+const ENTRY_COPIES: usize = 6;
+
+/// Bytes that a transaction may always write, even if the node's memory budget for clients is
+/// nearly used up.
+const MIN_ENTRY_BUDGET: usize = 8 << 20;
 
 impl RawTable {
     /// Maximum number of a peer's records that are applied under one acquisition of the lock. A
@@ -789,5 +806,75 @@ impl RawTable {
             false => Value::new(identity.into(), value.expires()),
         };
         Some((key.into_owned(), object))
+    }
+}
+
+#[cfg(feature = "strict")]
+impl RawTable {
+    /// Sets the milliseconds by which the time of the Raft log is ahead of the cluster time, the
+    /// wall-clock time that users see. The two drift apart when the clocks jump. Takes the table's
+    /// lock. A transaction that has begun keeps the offset that it began with.
+    pub(crate) fn set_clock_offset(&self, millis: i64) {
+        assert!(self.state.clock.follows_log(), "only a strict table has a time of its own");
+        let mut locked = self.state.locked.lock();
+        self.state.live_config.set_clock_offset(ClockOffset(millis));
+        locked.keyspace().set_rules(self.rules());
+    }
+
+    /// Returns true if a key would expire if the log's time advanced to `time`, or if an expired
+    /// key has not been freed yet. The leader then has a reason to append an entry even without a
+    /// write.
+    pub(crate) fn has_expired_unlogged(&self, time: Millis) -> bool {
+        let time = time.max(self.now());
+        self.peek_core(|table| table.has_expired(time))
+            || !self.state.records.due(None, time, 1).is_empty()
+    }
+
+    /// Starts the log entry for a batch of requests that the leader executes at `time`. The
+    /// returned builder appends their writes to the buffer `entry`. The size of transactions is
+    /// limited so that all copies of the entry fit into memory.
+    pub(crate) fn begin_entry(&self, time: Millis, entry: Vec<u8>) -> LogEntryBuilder<'_> {
+        let budget = (self.memory().left_for_clients() / ENTRY_COPIES).max(MIN_ENTRY_BUDGET);
+        self.with_writer(|writer| {
+            writer.memory_limit = writer.memory_limit.min(budget);
+            writer.begin_entry(time, entry)
+        })
+    }
+
+    /// Applies a committed log entry, whose encoding has `bytes` bytes. Calls `on_reply` for each
+    /// request in the entry.
+    pub(crate) fn apply(
+        &self,
+        entry: LogEntry<'_>,
+        bytes: usize,
+        on_reply: impl FnMut(RequestId, &[u8], u64),
+    ) -> Result<(), LogMismatch> {
+        self.track_long_lock(bytes / ENTRY_BYTES_PER_WRITE, 0, || {
+            self.with_writer(|writer| {
+                self.state.clock.set(entry.time);
+                writer.apply(entry, on_reply)
+            })
+        })
+    }
+
+    /// Begins to replace the records with those of a Raft snapshot. The result is for collecting
+    /// the dots of the snapshot's records. [`RawTable::end_install`] then removes all other
+    /// records.
+    pub(crate) fn begin_install(&self) -> InstalledDots {
+        self.state.clock.note_reload();
+        self.peek_core(|table| table.begin_install())
+    }
+
+    /// Finishes the installation of a snapshot: removes the records that the snapshot did not
+    /// contain, and continues the log at `position`.
+    pub(crate) fn end_install(&self, installed: &InstalledDots, position: LogPosition) {
+        let mut next = Some(WalkCursor::START);
+        while let Some(from) = next {
+            next = self.peek_core(|table| table.uninstall(installed, &from));
+        }
+        self.with_writer(|writer| {
+            self.state.clock.set(Millis(position.time));
+            writer.resume_at(position);
+        });
     }
 }

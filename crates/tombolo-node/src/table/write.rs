@@ -81,7 +81,7 @@
 use super::access::Route;
 use super::long_transaction::JobProgress;
 use super::state::{LockedState, NotifyingGuard};
-use super::watch::keys::KeyWatch;
+use super::watch::KeyWatch;
 use super::{OPTIMISTIC_RUNS, RawTable};
 use crate::acknowledgement::{Ack, AckTimeout, Acked, Receipt};
 use crate::callback::events::CleanupGuard;
@@ -400,6 +400,67 @@ impl RawTable {
         let remote = Some(RemoteCall { body: CallBody::Restore(pieces), decode });
         let request = WriteRequest { order: Order::Table, run, may_run_locally: true, remote };
         self.submit(request, ack, timeout).await?.acknowledged().map(drop)
+    }
+}
+
+/// The writes of bags.
+impl RawTable {
+    /// Adds `object` to the values of `key` in a bag, a table in which a key has any number of
+    /// distinct values (*objects*). Equal objects are stored once. Adding an object that already
+    /// exists is still a write, so that a concurrent delete on another node does not remove it.
+    ///
+    /// With the policy `last_version(FIELD,per=FIELD)`, the field after `per=` is the *secondary
+    /// key*. Objects that agree in that field are versions of one object, and the bag keeps only
+    /// one of them. If one writer had seen the other's object, the later write stays. If the writes
+    /// were concurrent, the object with the greater value in the first `FIELD` stays.
+    ///
+    /// # Errors
+    ///
+    /// After any [`WriteError`], nothing has changed.
+    pub fn insert_object(
+        &self,
+        key: &[u8],
+        object: &[u8],
+        expires: Option<SystemTime>,
+    ) -> Result<Receipt, WriteError> {
+        self.must_be_bag()?;
+        self.check_encoding(key, object)?;
+        let (composite, value) = self.record_of_object(key, object);
+        self.put_record(&composite, value, expires)
+    }
+
+    /// Adds several pairs of key and object in their order, and takes the lock only once. If one
+    /// cannot be added, none is. Unlike [`RawTable::insert_object`], this does not check their
+    /// encoding.
+    pub fn add_many<'o>(
+        &self,
+        objects: impl Iterator<Item = (&'o [u8], &'o [u8])>,
+        expires: Option<SystemTime>,
+    ) -> Result<Option<Receipt>, WriteError> {
+        self.must_be_bag()?;
+        let stored: Vec<_> =
+            objects.map(|(key, object)| self.record_of_object(key, object)).collect();
+        let records: Vec<_> = stored.iter().map(|(key, value)| (&key[..], *value)).collect();
+        self.put_records(&records, expires)
+    }
+
+    /// Deletes one object of a bag. Returns `None`, and sends nothing, if the object is not there.
+    ///
+    /// # Errors
+    ///
+    /// After any [`WriteError`], nothing has changed.
+    pub fn remove_object(&self, key: &[u8], object: &[u8]) -> Result<Option<Receipt>, WriteError> {
+        self.batch().remove_object(key, object).write()
+    }
+
+    /// Deletes all objects of a key that this node currently sees. Returns the receipt of the last
+    /// delete.
+    pub(crate) fn remove_objects(&self, key: &[u8]) -> Result<Option<Receipt>, WriteError> {
+        let composites = self.composites(key);
+        if composites.is_empty() {
+            return Ok(None);
+        }
+        self.put_strings(composites.iter().map(|composite| (&composite[..], None)), None)
     }
 }
 

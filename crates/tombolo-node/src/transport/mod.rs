@@ -44,19 +44,15 @@ pub(crate) mod flow_control;
 pub(crate) mod handshake;
 pub(crate) mod heartbeat;
 pub(crate) mod link;
-pub(crate) mod noise;
-mod pauses;
 pub(crate) mod security;
-pub(crate) mod send_queue;
 pub(crate) mod writer;
 
 use crate::timeouts::{LINGER_INTERVAL, MAX_BACKPRESSURE_DELAY};
 use activity::GracePeriod;
 use arc_swap::ArcSwap;
 use delegation::Delegation;
+use heartbeat::Pauses;
 use link::Link;
-use pauses::Pauses;
-use send_queue::Packet;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{self, Relaxed};
@@ -67,7 +63,7 @@ use tombolo_core::{Incarnation, Millis, TableId};
 use tombolo_io::net::{Keepalive, Stream};
 use tombolo_io::timer;
 use tombolo_wire::OpsEncoder;
-use writer::FlushResult;
+use writer::{FlushResult, Packet};
 
 /// The fewest queued writes that cause an early flush (see [`WaiterPeak`]) if a flush is promised
 /// anyway, for example by a [`FlushClaim`].

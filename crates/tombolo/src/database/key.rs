@@ -5,7 +5,7 @@
 //! example, `counter.add(5)` becomes `Edit::Add(5)`, and the [`Output`] function [`number`] decodes
 //! the new count from the result.
 
-use crate::codec::{DecodeError, EncodeError, plain};
+use crate::codec::{self, DecodeError, EncodeError};
 use crate::timeouts::NO_MAJORITY_RETRY_DELAY;
 use crate::typed::{Source, Write, WriteCall, WriteOptions};
 use serde::de::DeserializeOwned;
@@ -169,7 +169,7 @@ impl KeyHandle {
 
     pub(super) fn decode<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, DecodeError> {
         let key = (&self.key[..], KeyForm::Plain);
-        plain::decode(bytes).map_err(|cause| decode_error(self.raw.name(), key, bytes, cause))
+        codec::decode_plain(bytes).map_err(|cause| decode_error(self.raw.name(), key, bytes, cause))
     }
 
     /// Decodes members of a sorted set.

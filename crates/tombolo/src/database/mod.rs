@@ -8,18 +8,14 @@
 //! This file has the database, and the methods that return a typed handle for one key. `key.rs` has
 //! what all handles share, and the other files have the handles of the data types.
 
-mod collections;
+mod handles;
 mod key;
-mod list;
 mod lock;
 mod stream;
-mod value;
 
-pub use collections::{Map, Set, SortedSet};
-pub use list::List;
+pub use handles::{Counter, List, Map, Set, SortedSet, Value};
 pub use lock::{Lock, LockGuard};
 pub use stream::Stream;
-pub use value::{Counter, Value};
 
 use crate::typed::{Transaction, Write, WriteCall, WriteOptions};
 use key::KeyHandle;

@@ -3,7 +3,7 @@
 //! The leader executes every write to a stream, and returns its result in the postcard format.
 
 use super::key::{KeyHandle, handle};
-use crate::codec::{DecodeError, EncodeError, EncodesAs, plain};
+use crate::codec::{self, DecodeError, EncodeError, EncodesAs};
 use crate::typed::{Source, Write, WriteOptions};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -108,8 +108,9 @@ impl<K: DeserializeOwned + 'static, V: DeserializeOwned + 'static> Stream<K, V> 
         Q: Serialize + ?Sized + 'f,
         B: Serialize + ?Sized + 'f,
     {
-        let encode =
-            |(name, value)| Ok([plain::encode::<K, _>(name)?, plain::encode::<V, _>(value)?]);
+        let encode = |(name, value)| {
+            Ok([codec::encode_plain::<K, _>(name)?, codec::encode_plain::<V, _>(value)?])
+        };
         let fields_flat: Result<Vec<_>, _> = fields.into_iter().map(encode).collect();
         self.change(
             "push",

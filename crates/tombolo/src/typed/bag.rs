@@ -4,11 +4,10 @@
 //! or the value's secondary key. So nodes can add values to one key concurrently without a
 //! conflict. The code calls the values of a bag *objects*.
 
-use super::iter::{Iter, PageSource};
+use super::read::{Iter, PageSource};
 use super::write::KeyWrite;
 use super::{Table, Write};
-use crate::codec::packed::PackedRecords;
-use crate::codec::{Codec, DecodeError, EncodeError, EncodesAs, is_value};
+use crate::codec::{Codec, DecodeError, EncodeError, EncodesAs, PackedRecords, is_value};
 use crate::lease::Lease;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

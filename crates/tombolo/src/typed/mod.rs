@@ -5,22 +5,19 @@
 //! `read`, `write`, `atomic`, `batch` and `transaction`. All writing methods return a [`Write`],
 //! which `pending` explains.
 
-mod atomic;
 mod bag;
-mod batch;
-mod iter;
 mod pending;
 mod read;
 mod transaction;
 mod write;
 
 pub use bag::Bag;
-pub use batch::Batch;
 pub use pending::Write;
 pub(crate) use pending::{WriteCall, WriteOptions};
 pub use read::{BeginsWith, Ref};
 pub use transaction::Transaction;
 pub(crate) use transaction::{Readable, Source};
+pub use write::Batch;
 
 use crate::codec::{Codec, DecodeError, EncodesAs};
 use crate::lease::Lease;
