@@ -20,11 +20,18 @@
 //!
 //! | back end | tables | a commit |
 //! |---|---|---|
-//! | the engine (`engine/leading.rs`) | all but strict ones | is local, under leader leases |
+//! | the engine (`engine/requests.rs`) | all but strict ones | is local, under leader leases |
 //! | Raft (`strict/leader.rs`) | strict ones | appends an entry to the log |
 //!
 //! They implement rule "Requests to the leader" and rule "Strict tables". The sequencer also keeps
 //! the [`Callers`] on this node that wait for a reply, whichever node leads.
+//!
+//! # Procedures
+//!
+//! A request cannot carry code, so it names a *procedure*: a function that reads and writes through
+//! a transaction, and returns bytes. For example, the server registers a procedure that executes
+//! Redis commands. A few procedures, such as the one for atomic operations, are built into
+//! `tombolo-data`. [`Procedures`] has those that the application has registered.
 //!
 //! # Invariants
 //!
@@ -713,6 +720,12 @@ fn in_order<N>(
 pub(crate) type Procedure = Arc<dyn Fn(&mut Transaction<'_>, &[u8]) -> Vec<u8> + Send + Sync>;
 
 /// The procedures of a node by name. All tables share them.
+///
+/// A *call* is a request to run a procedure. It is *long* if it may block or take a while, like a
+/// script, and then gets its own thread.
+///
+/// A procedure may panic or hang. A panic becomes a refusal of the request. Hung calls are tracked
+/// here, so that the node can report them, and can limit how many threads they occupy.
 pub(crate) struct Procedures {
     named: ArcSwap<BTreeMap<String, Procedure>>,
     runner: Arc<CallbackRunner>,

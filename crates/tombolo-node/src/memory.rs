@@ -19,6 +19,8 @@
 //!
 //! The counters are relaxed atomics, so all sums are approximate while other threads run.
 //! `docs/internals/memory.md` has the alternatives that were rejected.
+//!
+//! The file ends with the texts of the warnings about memory, which the log and the status share.
 
 use parking_lot::Mutex;
 use std::cmp::Reverse;

@@ -1,4 +1,4 @@
-//! The set of a node's tables.
+//! The set of a node's tables, and the background work on them.
 //!
 //! Two parties need the tables. The node machine (`tombolo_core::Node`) creates and drops them, and
 //! runs its steps on them. The node's tasks and the application look them up all the time, and must
@@ -12,7 +12,7 @@
 //!
 //! For example, when a peer announces the table `users`, the node machine calls `TableHost::create`
 //! on the `RegistryHost`. From then on, the task that reads the link finds the table with
-//! [`TableRegistry::get`]. The periodic work on all tables is in [`maintenance`].
+//! [`TableRegistry::get`].
 //!
 //! Invariant: only the `RegistryHost` adds tables to the index or removes them, so the node
 //! machine's lock orders all such changes. Every table that can be found by name can also be found
@@ -21,6 +21,22 @@
 //! A table is *open* once it has its initial data and accepts writes. A table is *shadowed* while a
 //! strict table has the same name: `orders` then appears as `orders~shadowed`. A *dump* is a peer's
 //! reading of all records of a table, page by page.
+//!
+//! # Background work
+//!
+//! The engine's tasks decide when each kind of work runs.
+//!
+//! - **Garbage collection** frees tombstones that every node has seen, expired values, and the
+//!   records of dropped tables: [`TableRegistry::collect_garbage`].
+//! - **Conflict resolution** applies a table's policy to keys that have concurrent values
+//!   (rule "Siblings"): [`TableRegistry::resolve_conflicts`].
+//! - **Memory monitoring** logs warnings, evicts keys if the writers do not keep up, and returns
+//!   free memory to the system: [`TableRegistry::watch_memory`].
+//! - **Compaction** defragments the heap of the records: [`TableRegistry::compact`].
+//!
+//! This work shares threads and table locks with the clients. So it proceeds in short steps, and
+//! releases the lock after each. Whatever may block, such as a conflict function of the
+//! application, runs on a blocking thread.
 
 use crate::callback::events::NodeEvent;
 use crate::callback::policy::{PolicyDecision, common_expiry};
@@ -327,6 +343,7 @@ impl TableRegistry {
     }
 }
 
+/// The background work.
 impl TableRegistry {
     /// Does one pass of garbage collection, on the tables that have requested it and on some idle
     /// ones. The tables take turns in short steps, so that a large table does not delay the others.

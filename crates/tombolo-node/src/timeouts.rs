@@ -24,7 +24,7 @@
 //!   [`BLOCK_IN_PLACE_THRESHOLD`]. The minimum time slices of background tasks are shorter than
 //!   that threshold, so an ordinary step of such a task does not make a waiting writer give up its
 //!   thread.
-//! - **Nodes that are down.** The cleanup after a node (`node::orphans` and `node::down_hooks`)
+//! - **Nodes that are down.** The cleanup after a node (`node::cleanup`)
 //!   counts its grace periods in polls, so they scale with [`MEMBERSHIP_POLL_INTERVAL`].
 //! - **Publish and subscribe.** [`SUBSCRIBE_TIMEOUT`] is longer than the default `node_timeout`, so
 //!   the link to a frozen peer normally closes before a subscription times out.

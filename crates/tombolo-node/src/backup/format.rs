@@ -5,6 +5,35 @@
 //! keys. A key is saved as one or more *pieces*: a string is one piece, and a large collection is
 //! many. The pieces of different tables alternate, so each begins with the number of its table.
 //! Within a table, the pieces of one key follow each other. No piece spans two blocks.
+//!
+//! A single table may depend on records of two system tables, which are saved and restored with it.
+//!
+//! # Database numbers
+//!
+//! Most Redis clients select a table by a number. If `rooms` were restored without its number 4,
+//! `SELECT 4` would give them an empty table with other settings. The servers keep the numbers in
+//! the table [`DATABASE_NUMBERS`], which a backup of all tables saves like any other.
+//!
+//! A backup of one table has only that table's records of [`DATABASE_NUMBERS`]. A restore of one
+//! table does not write these records, because another table may have the number by now. It reports
+//! them in [`RestoredTable::numbers`](crate::backup::RestoredTable::numbers), and the server then
+//! assigns the numbers that are free.
+//!
+//! # Lua conflict functions
+//!
+//! A table's policy `lua(union@0271…)` names its function `union`, and identifies the Lua library
+//! that defines it only by a digest of the library's source code, its *text*. The servers keep each
+//! such text in the table [`FUNCTION_TEXTS`], under that digest. A table that is restored without
+//! its text cannot resolve conflicts. Three rules prevent that:
+//!
+//! 1. A backup of one table also has the text that the table names, as a second table with one key.
+//! 2. A restore of one table also restores the text that the table names.
+//! 3. A restore never deletes a text, not even an *exact* restore, which otherwise deletes the keys
+//!    that the backup lacks. A table that is newer than the backup may need the text. An unused
+//!    text does no harm, because the text of a digest never changes.
+//!
+//! A configuration file can define a table with `lua(union)` before any library is loaded. That
+//! policy names no text yet, so a restore completes it with the digest from the backup.
 
 use crate::debug_as;
 use crate::node::Node;

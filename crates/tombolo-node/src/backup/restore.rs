@@ -11,8 +11,8 @@
 //! - The records of a table with `owner_down=hide` are left alone; see
 //!   [`RestoreOptions::adopt_owned`].
 //! - The *texts*, the sources of Lua conflict functions, are restored with the tables whose
-//!   policies name them; see `metadata.rs`.
-//! - The Redis database numbers are saved with their tables too; see `metadata.rs`.
+//!   policies name them; see `format.rs`.
+//! - The Redis database numbers are saved with their tables too; see `format.rs`.
 
 use super::format::{
     self, BackupHeader, BackupItem, DATABASE_NUMBERS, FUNCTION_TEXTS, RestoredTexts, completes,
@@ -506,6 +506,14 @@ pub(super) enum RestoreMode {
 }
 
 /// The restore of one table.
+///
+/// Suppose that the backup has `a = 1` and `b = 2`, and the table has `a = 1` and `c = 3`.
+/// [`TableRestore`] skips `a`, because it is equal, and writes `b`. An *exact* restore, which
+/// deletes the keys that the backup lacks, also remembers the hashes of `a` and `b`, and deletes
+/// `c` at the end. So repeating a restore is safe and cheap.
+///
+/// The pieces of the keys are written by ordinary transactions of limited size, so a large
+/// collection spans several transactions.
 pub(super) struct TableRestore {
     pub(super) report: RestoredTable,
     /// The policy that the table has after the restore.
@@ -771,12 +779,12 @@ pub struct RestoredTable {
     /// the option `exact` deletes keys.
     pub deleted: u64,
     /// The number of records that were skipped, because they belonged to a lease or a node: see
-    /// [`RestoreOptions::adopt_owned`](crate::backup::RestoreOptions::adopt_owned).
+    /// [`RestoreOptions::adopt_owned`].
     #[serde(default)]
     pub owned: u64,
     /// The database numbers (as in `SELECT 4`) that the table had in the backup. Set only if a
     /// single table is restored. The server assigns them when it restores a backup, but
-    /// [`Node::restore`](crate::Node::restore) does not.
+    /// [`Node::restore`] does not.
     #[serde(default)]
     pub numbers: Vec<u8>,
     /// Set if the table was skipped, because it exists with an incompatible configuration. Contains

@@ -1,10 +1,15 @@
 //! Calls into the application's code: event hooks, conflict resolvers and version functions.
 //!
 //! That code may block, hang or panic, and the node must keep running. So every call goes through
-//! the [`CallbackRunner`], which catches panics and lists long calls in the status.
+//! the [`CallbackRunner`]. It lists each call while it runs, so that the status can name the long
+//! ones. It also catches panics, and reports each faulty callback once, however often the fault
+//! repeats.
+//!
+//! A table's configuration only names its conflict function, as in `resolve(merge_carts)`, because
+//! the configuration is replicated and code is not. Each node looks the name up in its own
+//! [`Functions`].
 //!
 //! - `events` broadcasts [`NodeEvent`]s to streams and hooks.
-//! - `functions` has the functions that the application has registered, and the runner.
 //! - `policy` applies a table's conflict policy to the siblings of a key.
 //!
 //! [`Callbacks`] is the engine's interface to the events and the runner.

@@ -4,6 +4,12 @@
 //! A [`Path`] locates the field, [`Path::find`] reads it, and [`Scalar`] is its value, with an
 //! order that is the same on every node. A missing field is `None`, which Rust orders before every
 //! `Some`: a value without the field is the oldest version of all.
+//!
+//! Suppose that a table has the policy `last_version(/rev)`, and that the two sides of a partition
+//! wrote `{"rev": 7}` and `{"rev": 7.5}` under one key. Every node must keep the same record,
+//! although the fields have different types. So each field becomes a [`Scalar`].
+//!
+//! Invariant: the order of scalars is total, and depends on nothing but their values.
 
 use super::msgpack::{Item, Reader};
 use serde::de::IgnoredAny;

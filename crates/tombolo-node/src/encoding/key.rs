@@ -23,6 +23,12 @@
 //! they are followed by the key's *shape*, which has the types of the numbers and the names of the
 //! fields and variants. Two keys differ before their shapes begin, so shapes do not affect the
 //! order.
+//!
+//! [`encode`] and [`decode`] are the entry points. The file then has the serializer, the
+//! deserializer, and the conversion to and from JSON for tools.
+//!
+//! Invariant: invalid bytes cause an error and never a panic, because they may come from another
+//! node.
 
 use super::msgpack::{MAX_DEPTH, is_unordered};
 use serde::de::value::Error;
@@ -69,6 +75,14 @@ const END: u8 = 0;
 /// Precedes the number of a variant that takes four bytes.
 const WIDE: u8 = u8::MAX;
 
+/// Serializes a key.
+///
+/// The writer produces the key's bytes, and also its *shape*: tokens that describe those bytes, so
+/// that tools can show the key without knowing its type. For example, the shape of `(7u32, "a")`
+/// says: a list, a `u32`, a string, the end of the list.
+///
+/// The shape is appended to the bytes in reverse order. So it needs no length: a reader takes
+/// tokens from the end of the key and values from its beginning, until the two meet.
 struct KeyWriter {
     out: Vec<u8>,
     /// Tokens for the types and names that were written so far.
@@ -423,6 +437,12 @@ scalar_types! {
     f32: b'f', f64: b'd', bool: b'?', char: b'c', String: b's'
 }
 
+/// Deserializes a key.
+///
+/// The bytes of a key do not describe themselves, so the requested Rust type decides how many bytes
+/// each value takes. For example, `(u32, String)` takes four bytes, and then the bytes up to the
+/// end marker of the string. The key's shape (see [`KeyWriter`]) keeps a key from being read as a
+/// key of another type.
 struct KeyReader<'b> {
     rest: &'b [u8],
 }
@@ -703,6 +723,12 @@ impl<'de> de::VariantAccess<'de> for &mut KeyReader<'_> {
 }
 
 /// Returns a key as JSON. `None` if the bytes are no key.
+///
+/// An application stores a key such as `(7u32, "a")` as bytes. A tool must show that key as
+/// `[7,"a"]`, and does not know its Rust type. Each key therefore ends with its *shape*, tokens
+/// that describe the bytes (see [`KeyWriter`]). This function follows the shape of the key itself.
+/// JSON does not say whether 7 is a `u32` or a `u64`, so [`write()`] takes the shape from a stored
+/// key.
 pub(crate) fn show(key: &[u8]) -> Option<String> {
     let mut showing = KeyToJson { key: KeyReader { rest: key }, out: String::new() };
     let token = showing.token()?;
@@ -933,7 +959,8 @@ mod tests {
         super::encode(Vec::new(), key)
     }
 
-    /// Generates strings that are short and use few letters, so that many are equal or share a prefix.
+    /// Generates strings that are short and use few letters, so that many are equal or share a
+    /// prefix.
     fn text() -> impl Strategy<Value = String> {
         let letters =
             vec(prop::sample::select(vec!['\0', '\u{1}', 'a', 'b', '\u{ff}', '😀']), 0..4);

@@ -15,6 +15,21 @@
 //!
 //! `docs/internals/decisions/own-messagepack-serializer.md` explains why `rmp-serde` cannot replace
 //! this module.
+//!
+//! # The parts
+//!
+//! 1. The serializer, behind [`encode()`], and the deserializer, behind [`decode`].
+//! 2. Adapters for lists of bytes, which serde treats like any other list of numbers.
+//! 3. The [`Reader`], which reads item by item without a Rust type, and [`is_same`], which compares
+//!    values whose maps may be in different orders.
+//! 4. The conversion to and from JSON, for tools that do not have the application's Rust types.
+//!
+//! JSON says less than MessagePack. For example, `[1, 2]` may be an array or two bytes, and `1.5`
+//! may be an `f32` or an `f64`. To encode JSON, the functions therefore take an *example*: a key or
+//! value that is already stored, and whose form the result follows.
+//!
+//! Invariant: invalid bytes cause an error and never a panic, because they may come from another
+//! application. The depth of nesting is limited, to protect the stack.
 
 use rmp::{Marker, encode};
 use serde::de::value::{BorrowedStrDeserializer, Error};
@@ -63,6 +78,14 @@ pub fn decode<'b, T: serde::Deserialize<'b>>(bytes: &'b [u8]) -> Result<T, Error
     }
 }
 
+/// The serde serializer.
+///
+/// Serde does not say in advance that a sequence consists of bytes, and its length may be missing
+/// or wrong. So [`ItemsWriter`] starts each sequence as a byte string, converts it to an array at
+/// the first item that is not a `u8`, and corrects the header at the end.
+///
+/// Keys and the values of bags are identified by their bytes, so equal values need equal bytes. Two
+/// equal hash sets or hash maps may iterate in different orders, so their items are sorted.
 struct MsgpackWriter {
     out: Vec<u8>,
     depth: usize,
@@ -521,6 +544,12 @@ pub(crate) fn is_unordered<I>() -> bool {
     name.starts_with(UNORDERED[0]) || name.starts_with(UNORDERED[1])
 }
 
+/// The serde deserializer.
+///
+/// [`Decoder`] reads one item at a time, and passes it to the visitor of the requested type. The
+/// fields of a struct are found by name, so a struct can read values that an older version of it
+/// has written. A value that does not fit the requested type is an error, for example an integer
+/// that would be rounded as a float.
 struct Decoder<'de> {
     reader: Reader<'de>,
     depth: usize,
@@ -918,6 +947,9 @@ impl<'de> Deserializer<'de> for Nil {
 
 /// Serializer that accepts a single `u8`, and refuses everything else at once, with an error that
 /// has no content.
+///
+/// `Vec<u8>` and `[u8; 16]` are stored as MessagePack byte strings. These take half the space of an
+/// array of numbers, and half the time.
 struct ByteOnly;
 
 macro_rules! refuse {
@@ -1074,6 +1106,9 @@ pub enum Item<'a> {
 }
 
 /// Reads values one after the other. Every method returns `None` if the bytes are not MessagePack.
+///
+/// The [`Reader`] is safe on hostile input. It allocates nothing, and skips a value in a loop that
+/// counts the values still to come, so that nesting uses no stack.
 pub struct Reader<'a> {
     /// The bytes that have not been read yet.
     pub rest: &'a [u8],

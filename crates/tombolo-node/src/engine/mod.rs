@@ -20,9 +20,8 @@
 //! | `tasks` | the background tasks: ticks, syncs, garbage collection |
 //! | `connections`, `reader` | dialling and accepting links; reading from them |
 //! | `failure_detection` | probing peers; catching up after a pause of this process |
-//! | `forwarding`, `leading` | the requester's and the leader's side of a request |
+//! | `requests` | the requester's and the leader's side of a request |
 //! | `notices` | log lines and events for the application |
-//! | `strict_tables` | changes that the catalog of the strict tables makes |
 
 pub(crate) mod connections;
 mod failure_detection;
@@ -405,6 +404,11 @@ impl Engine {
     }
 }
 
+/// Updates the node's set of tables from the *catalog*, the list of strict tables in the Raft log.
+///
+/// The Raft log creates, alters and drops strict tables. The node machine knows only their names,
+/// so that it gives no other table such a name. Each method takes the locked node machine, so that
+/// no table is created or dropped at the same time.
 #[cfg(feature = "strict")]
 impl Engine {
     /// Makes `tables` available under their names, and drops all other strict tables.

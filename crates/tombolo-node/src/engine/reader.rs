@@ -9,6 +9,21 @@
 //! sends A one acknowledgement for all. The node machine is involved only if the ops reveal a gap,
 //! and for other messages, such as those of a sync.
 //!
+//! # From bytes to frames
+//!
+//! Frames arrive in *packets*, which are checksummed groups of frames. [`InputBuffer`] reads from
+//! the socket, decrypts the bytes if the link is encrypted, and keeps an incomplete packet until
+//! its rest arrives.
+//!
+//! A large packet arrives in [`Fragment`]s, so that it does not delay other tables. Suppose that
+//! node A sends a large value of the table `cache`, and a small write to `rooms` between its
+//! fragments. Node B applies the small write at once, and collects the fragments in a
+//! [`Reassembly`]. The frames of the large packet then take the place of its last fragment.
+//!
+//! Invariant: memory for a packet is allocated only as its bytes arrive, so a peer cannot exhaust
+//! memory by announcing a size. Each packet is limited by [`max_packet_size`], whether or not it is
+//! fragmented. All incomplete packets together have a limit as well.
+//!
 //! # The backlog
 //!
 //! A large transaction can lock `rooms` for seconds. If the reader waited for it, the ops of all

@@ -1,9 +1,23 @@
-//! The requester's side of a request to the leader of a table that is not strict.
+//! Requests to the leader of a table that is not strict, on the requester and on the leader
+//! (rule "Requests to the leader").
+//!
+//! # The requester
 //!
 //! Suppose that a client of follower B sends `INCR n`. [`Engine::request`] passes the call to the
 //! node machine, and waits for the reply. The node machine finds the leader, repeats the request
 //! when that is safe, and applies the timeouts (rule "Requests to the leader"). If the caller's
 //! future is dropped, the request is cancelled on this node and on the leader.
+//!
+//! # The leader
+//!
+//! On the leader A, [`Engine::serve`] submits B's request to the [`Sequencer`], which orders the
+//! requests of each table and calls back through [`Backend`]. A executes the request as one
+//! transaction, provided that the nodes on its side of any partition have granted it their leader
+//! leases. The write is replicated like any other.
+//!
+//! A reply without a write is sent at once. A reply with a write is deferred until enough nodes
+//! have acknowledged the write, or until the request's timeout. It then names the nodes that have
+//! the write, and those that are missing.
 //!
 //! # Shared requests
 //!
@@ -60,6 +74,7 @@ const CANCELLATION_TIMEOUT_MS: u32 = 5_000;
 /// under the table's lock that this node still has its leader leases.
 const TERM: u64 = 0;
 
+/// The requester's side.
 impl Engine {
     /// Cancels a request whose caller has gone away, so that this node neither executes nor repeats
     /// it. A remote leader is told to drop the request, but may have begun it by then.
@@ -441,6 +456,7 @@ pub(crate) struct ReplyAddress {
     request: Request,
 }
 
+/// The leader's side.
 impl Engine {
     /// Executes a request after the earlier requests of its table, and replies to `requester`. The
     /// caller may have locked the node machine.

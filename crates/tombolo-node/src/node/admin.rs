@@ -305,6 +305,16 @@ impl<'n> Admin<'n> {
     }
 }
 
+/// Assigns Redis database numbers to strict tables.
+///
+/// A Redis client chooses a table with `SELECT 7`. All nodes must agree whether 7 means a strict
+/// table. Otherwise node A could commit writes to the strict table, while node B creates an
+/// ordinary table `db7` for its own clients.
+///
+/// The Raft log therefore stores the numbers. Before a number is assigned, [`Admin::reserve`] makes
+/// every node stop creating tables under it. No reservation is needed if the number is *promised*,
+/// which means that all nodes were configured to keep it for strict tables
+/// ([`Admin::is_promised_strict`]).
 #[cfg(feature = "strict")]
 impl Admin<'_> {
     /// Returns the name of the strict table with this database number, if there is one.

@@ -1,4 +1,10 @@
-//! Calls the application's `on_node_down` hooks.
+//! Cleans up the data that a node leaves behind when it goes down.
+//!
+//! An application has two ways to do that. It can register an `on_node_down` hook, and delete the
+//! data itself. Or it can tell [`remove_orphans`] which node a record names, and leave the rest to
+//! this module.
+//!
+//! # Hooks
 //!
 //! A hook cleans up after a node, for example by deleting the sessions of node B. Usually this node
 //! sees B go down, and the engine emits a [`CleanupGuard`], which keeps the hook from deleting what
@@ -7,6 +13,33 @@
 //! data is cleaned up too.
 //!
 //! Each hook has a task of its own, and gets one event at a time.
+//!
+//! # Orphans
+//!
+//! An *orphan* is a record that names a node whose process is down or has ended.
+//!
+//! Suppose that the table `sessions` maps each user to the node that has the user's connection, and
+//! that node B has written `ada -> B`. If B crashes, the record must go. But B may restart and
+//! write `bob -> B`, and that record must stay, although it names the same node. A record names
+//! only a node, not one of its processes.
+//!
+//! So a record of B is an orphan only if this node already had it at a time when no process called
+//! B was up. The writes that meet this condition are called *stale*.
+//!
+//! One task for each table polls the table's version vector, and then the states of the peers. The
+//! result of one poll is an [`Observation`]. From two consecutive observations, the
+//! [`CleanupPlanner`] derives the [`StaleWrites`] for each node name whose process is down or was
+//! replaced. The [`OrphanCleaner`] scans the table for records with stale writes, asks the
+//! application's function whether they belong to that name, and deletes those that do.
+//!
+//! Two cases need more care:
+//!
+//! - B may be running on the other side of a network partition. Unless B is known to have ended,
+//!   only a node that is linked with a majority removes B's records.
+//! - B may restart before any peer notices that it was down. Each process therefore also removes
+//!   the records of its own name that were written before it started.
+//!
+//! Invariant: a record that is written again between the scan and the delete is not deleted.
 
 use super::Node;
 use crate::acknowledgement::Ack;

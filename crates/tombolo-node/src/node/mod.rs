@@ -4,16 +4,19 @@
 //! tables and the background tasks. The node and its open tables share one [`Handle`], and the
 //! engine stops when the last of them is dropped.
 //!
-//! This file opens tables, and has the status, the memory limit, and publish and subscribe. The
-//! other methods are grouped by topic:
+//! The methods come in four groups, each with an `impl` block that explains it:
+//!
+//! 1. Opening tables, the status, the memory limit, and publish and subscribe.
+//! 2. Health: the list of nodes, pings, and readiness.
+//! 3. Failover: whether clients should use this node during a partition.
+//! 4. Shutdown: leaving the cluster, and removing a node from it.
+//!
+//! The submodules build on the handle:
 //!
 //! | module | topic |
 //! |---|---|
-//! | `health` | the list of nodes, pings, and readiness |
-//! | `failover` | whether clients should use this node during a partition |
-//! | `admin`, `database_numbers` | the operations of an operator |
-//! | `shutdown` | leaving the cluster, and removing a node from it |
-//! | `down_hooks`, `orphans` | cleaning up after a node that is down |
+//! | `admin` | the operations of an operator |
+//! | `cleanup` | cleaning up after a node that is down |
 //! | `garbage_collection` | freeing the deleted and expired elements of collections |
 
 pub(crate) mod admin;
@@ -187,6 +190,7 @@ pub struct NotReady {
     pub missing: Vec<String>,
 }
 
+/// Tables, the status, the memory limit, and publish and subscribe.
 impl Node {
     /// The versions of the protocol between nodes that this release supports. A node can join a
     /// cluster whose [protocol version](crate::Status::protocol_version) is in this range.
@@ -532,6 +536,11 @@ impl Node {
     }
 }
 
+/// Reports on the cluster: its nodes, pings, and readiness.
+///
+/// The server's health checks and an application's tests build on these methods. The waiting ones
+/// poll their condition, and report what was still missing when they time out.
+/// `status_report::readiness` writes those messages.
 impl Node {
     /// Returns upper bounds on how stale this node's data may be, one for each other node. For
     /// example, a bound of 2 s for node B means that this node has all writes that B made more than
@@ -750,6 +759,27 @@ impl Node {
     }
 }
 
+/// Decides whether clients should use this node, so that they all stay on one side of a
+/// partition.
+///
+/// Every side of a network partition accepts writes. Suppose that node A is cut off from B and C,
+/// and that both sides have clients: each side then gives out the same lock. So load balancers and
+/// Sentinels send clients only to the nodes that have a majority, here B and C.
+///
+/// The *electorate* is the set of nodes among which the majority is counted. Only the settings of
+/// the node choose it: the cluster, the node's site, or the voters of the strict tables. If the
+/// tables chose it, one `TOMBOLO CREATE` would change the failover of all databases, and the side
+/// of a partition that does not know the table would count differently from the other side.
+///
+/// Invariant: a peer counts towards the majority only while this node's writes wait for its
+/// acknowledgement. The same state in the failure detector, [`Liveness`](tombolo_core::Liveness),
+/// decides both, and is read on every call. So once A has confirmed a write to a client without
+/// waiting for B and C, A finds no majority until one of them is back.
+///
+/// There is one more condition. If a node on the majority side cannot serve the strict tables, but
+/// a peer can, the node also reports that clients should avoid it. So clients move only within that
+/// side, and the side always keeps a node for them. With the failover scope `site`, this condition
+/// is ignored, because the strict tables depend on other sites.
 impl Node {
     /// Checks whether this node is on the majority side of the cluster. Returns `None` if it is,
     /// and otherwise a message with the reason.
@@ -888,6 +918,24 @@ impl Node {
     }
 }
 
+/// The clean shutdown of a node, and the permanent removal of a node from its cluster.
+///
+/// A node that simply exits can lose data and stall its peers. For example, node A acknowledges a
+/// write with `Ack::Local` and exits before B has received it. And if A was the leader, B's clients
+/// wait until B notices that A is gone. So [`Node::leave`] takes these steps in order:
+///
+/// 1. Put back the elements that pops have removed from their collections, if the caller cancelled
+///    the pop and never got them.
+/// 2. Hand over the Raft leadership of the strict tables.
+/// 3. Send the peers this node's writes, and then its published messages.
+/// 4. Tell the peers that this node leaves (the *goodbye*), and wait until none of them has a
+///    pending request that depends on this node.
+/// 5. Stop the engine, and write the last snapshots.
+///
+/// Each wait for a peer has a timeout, so that an unreachable peer cannot prevent the shutdown.
+///
+/// A node that an operator *removes* shuts down in the same way, but first marks its data
+/// directory, so that it cannot rejoin by accident.
 impl Node {
     /// Shuts the node down cleanly. Call this before the process exits, for example on `SIGTERM`.
     ///
@@ -1058,7 +1106,7 @@ impl Node {
         });
     }
 
-    /// See [`Admin::remove`](crate::admin::Admin::remove).
+    /// See [`Admin::remove`].
     async fn remove_other(&self, name: &str) -> Result<bool, AdminError> {
         if name == self.name() {
             let text =
@@ -1099,8 +1147,8 @@ fn check_table(name: &str, config: &TableConfig) -> Result<(), CreateError> {
 }
 
 /// Checks the fields of values that the table's conflict policy refers to, such as a version field.
-/// A field that contains `:` or starts with `/` must be a valid [`field::Path`]. Any other text is the
-/// name of a registered function, and is not checked. In a bag (a table with several values for
+/// A field that contains `:` or starts with `/` must be a valid [`field::Path`]. Any other text is
+/// the name of a registered function, and is not checked. In a bag (a table with several values for
 /// each key), the field that serves as secondary key must always be a path.
 fn check_fields(config: &TableConfig) -> Result<(), String> {
     let is_path = |field: &str| field.starts_with('/') || field.contains(':');

@@ -2,7 +2,6 @@
 //!
 //! - `data_dir` decides whether this release may use a directory at all.
 //! - `snapshot` saves the tables periodically, and loads them at the next start.
-//! - `snapshot_file` is the format of one snapshot.
 //! - `container` is the checksummed and compressed envelope of snapshots and backups.
 
 pub(crate) mod container;

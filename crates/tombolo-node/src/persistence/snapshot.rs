@@ -20,6 +20,17 @@
 //!   starts from its snapshots could bring a table back.
 //! - `sites` has the site of each node. Without it, a node that starts while it is cut off could
 //!   not count the majority of its site.
+//!
+//! # The format of a file
+//!
+//! A snapshot file is a container (see `container.rs`). Its first block has the [`SnapshotHeader`].
+//! The other blocks have messages of the wire protocol, in this order:
+//!
+//! 1. `Declare`, with the table's name and configuration.
+//! 2. `Membership`, with the nodes that the writer knew.
+//! 3. A sync response (rule "Syncs"): one `Begin`, any number of `Chunk`s, and one `End`.
+//!
+//! The list of dropped tables uses the same container and header, with a single `Dropped` message.
 
 use super::container::{ContainerKind, ContainerReader, ContainerWriter, Damage};
 use crate::clock::{moment, monotonic, monotonic_system_time, now};

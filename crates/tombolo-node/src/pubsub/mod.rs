@@ -9,7 +9,7 @@
 //!    to A, and can tell the publisher the number of receivers.
 //! 3. A puts the message into the inbox, from which the [`Subscriber`] reads it.
 //!
-//! Each process has a reliable, ordered *stream* to every other process (see [`outbox`]). A stream
+//! Each process has a reliable, ordered *stream* to every other process (see [`peer`]). A stream
 //! carries numbered *items*: messages, changes of subscriptions, pings and pongs. It uses a TCP
 //! connection of the link that is reserved for Pub/Sub, so it never delays replication. If A and B
 //! have no link, other nodes relay the stream.

@@ -1,5 +1,21 @@
 //! The Pub/Sub state for one other process: its subscriptions, and the streams in both directions.
 //!
+//! # Streams
+//!
+//! A *stream* is the reliable, ordered channel from one process to another. TCP alone does not make
+//! delivery reliable. Suppose that node A sends messages to node C through node B. B may crash, its
+//! queue may overflow, or A may get a direct link to C, while messages are in flight.
+//!
+//! So a stream uses [go-back-N](https://en.wikipedia.org/wiki/Go-Back-N_ARQ) from end to end. It
+//! consists of numbered *items*, such as messages and changes of subscriptions ([`ItemKind`]). A
+//! keeps each item in its [`Outbox`] until C acknowledges it. C accepts only the next item in
+//! order. While acknowledgements are missing, A sends probes. If C's reply shows a loss, or if the
+//! route changes, A starts a new *attempt* at the first unacknowledged item.
+//!
+//! Each protocol message of a stream (an item, a probe or an acknowledgement) is a *step*, and
+//! travels in an *envelope* that lists its route. If A must drop a published message, it queues a
+//! *gap* item instead, which makes C disconnect the subscribers of that message.
+//!
 //! # Confirming a subscription
 //!
 //! A node sends a message only to the peers that it knows to have subscribers. Suppose that a
@@ -21,6 +37,21 @@
 //! Invariant: a peer that was not waited for still gets the subscription before every message that
 //! is published on A afterwards, because both are items of one stream. So if a client on A
 //! subscribes to `replies` and then publishes a request, the reply always finds that subscriber.
+//!
+//! # Early copies
+//!
+//! Suppose that node B has published 30 MB for a subscriber on node A, over a link of 20 Mbit/s. A
+//! client subscribes on A, so A sends B the subscription and a ping. B's pong is an item of the
+//! same stream as the 30 MB, and would keep the client waiting for 12 s.
+//!
+//! Subscriptions, pings and pongs are called *control items*. To avoid such a wait, a node sends a
+//! duplicate of each, its *early copy*, on the link's control connection, which has no backlog. The
+//! items also stay in the stream, which retransmits what is lost. The receiver applies whichever
+//! copy comes first. Each early copy names the control item before it, and is ignored unless that
+//! item has been applied.
+//!
+//! Invariant: the control items of a stream are applied once and in order, and never after a later
+//! message. So a pong proves that all earlier subscriptions are known.
 
 use super::index::{SubscriptionIndex, WEIGHT_LIMIT, read, write};
 use crate::memory::{Account, Memory};

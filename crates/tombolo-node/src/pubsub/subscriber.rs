@@ -1,9 +1,13 @@
-//! The handles through which an application subscribes to topics.
+//! The handles through which an application subscribes to topics, and the queue behind each.
 //!
-//! A [`Subscriber`] is the receiving end of one inbox (`inbox.rs`). For example, after a subscriber
+//! A [`Subscriber`] is the receiving end of one [`Inbox`]. For example, after a subscriber
 //! on node B has subscribed to `news`, a message that node A publishes to `news` is put into that
 //! inbox, and the subscriber's stream returns it. [`LocalTopics`] offers the same for topics that
 //! never leave the process.
+//!
+//! A publisher never waits for a subscriber. So a subscriber that stops reading would make its
+//! inbox grow for ever. As with `client-output-buffer-limit` in Redis, such a subscriber is *cut
+//! off* instead: its inbox ends, and reports that messages were missed.
 //!
 //! Invariant: a subscriber never skips a message. If it would miss one, its stream ends instead.
 
@@ -231,7 +235,7 @@ impl LocalTopics {
     }
 }
 
-/// A published message, as a [`Subscriber`](crate::pubsub::Subscriber) receives it.
+/// A published message, as a [`Subscriber`] receives it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Published {

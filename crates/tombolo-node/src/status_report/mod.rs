@@ -6,10 +6,20 @@
 //! counters of the links and of each table. The core identifies a process by its incarnation, which
 //! [`NodeNames`] translates to a name.
 //!
-//! Three submodules draw conclusions for the operator:
+//! # The summary
 //!
-//! - `summary`: the state of the cluster, such as `healthy` or `split`, with a one-line
-//!   explanation.
+//! [`cluster_state`] sums up the cluster as one [`ClusterState`], such as `healthy`, and one line
+//! of text.
+//!
+//! An operator reads this line first, for example "split: n1, n2 cannot reach n3, n4". If several
+//! things are wrong, the most severe one decides the state. The main distinction is between a node
+//! that has *ended*, which degrades the cluster, and one that is merely *unreachable*. The latter
+//! may still accept writes on the other side of a network partition, so the state is `split`.
+//!
+//! # Modules
+//!
+//! Two submodules draw further conclusions for the operator:
+//!
 //! - `readiness`: why this node does not serve clients yet.
 //! - `risks`: settings that work now, but would do harm in a failure.
 

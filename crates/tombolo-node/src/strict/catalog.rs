@@ -7,6 +7,20 @@
 //!
 //! A *number* is a database number, by which a Redis client selects a table. A *member id*
 //! identifies a node in the Raft group.
+//!
+//! # The catalog that users see
+//!
+//! To *publish* a catalog is to show its tables to users. The published catalog,
+//! [`VisibleCatalog`], can differ from the catalog as of the last applied log entry.
+//!
+//! A restarted node replays old log entries. If users saw each step, a table could vanish and
+//! reappear. So the node publishes the catalog from its files once, and publishes later changes
+//! only when it has caught up with the log ([`Stage::Current`]).
+//!
+//! Until then, the log may have tables that the node does not know. Suppose that the strict table
+//! `locks` was created while node B was down. B must not let a client create an eventual table
+//! `locks`. So B collects *hints*: the names and database numbers that its peers announce, and the
+//! names of its own snapshot files. B keeps them free until it has caught up.
 
 use crate::persistence::snapshot::message;
 use crate::table::RawTable;

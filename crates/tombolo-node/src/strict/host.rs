@@ -1,9 +1,32 @@
-//! Starts the strict tables, and receives the calls of the Raft group and of the links.
+//! Starts the strict tables, receives the calls of the Raft group and of the links, and applies the
+//! log.
 //!
 //! `tombolo-raft` knows nothing about tables or sockets. It calls a [`Host`] to send a message, to
 //! apply an entry, or to make a snapshot. The links know nothing about Raft, and pass its messages
 //! to a [`StrictEndpoint`]. [`GroupHost`] implements both traits, and hands the calls on to
 //! [`Strict`].
+//!
+//! # Applying entries
+//!
+//! The Raft group calls [`Strict::apply`] for each entry, on the leader and the followers alike. An
+//! entry does one of three things:
+//! - It begins a *leader epoch*, a span of the log in which one process executes all requests.
+//! - It writes one *batch*, the results of several requests, to a table.
+//! - It changes the *catalog*, the list of strict tables.
+//!
+//! The last two kinds are ignored if their epoch has ended. If an entry has the reply to a request
+//! of this node, applying it wakes the caller.
+//!
+//! To *publish* the catalog is to show its tables to users. While a node replays old entries, it
+//! does not publish each change, and relies on *hints* about the tables that it may lack. See
+//! `catalog.rs`.
+//!
+//! # Snapshots
+//!
+//! A Raft snapshot is a sequence of blocks, each preceded by its length. The first block has the
+//! leader epoch and the catalog, with the configurations of all tables. Then the tables follow in
+//! the same order. Each has one block with its log position, and the blocks of a sync response with
+//! its records.
 
 use super::catalog::{Catalog, CatalogChange, CatalogData, LoggedTable, frame, malformed, parse};
 use super::state::{
@@ -148,6 +171,7 @@ impl Strict {
     }
 }
 
+/// Applying committed log entries and Raft snapshots.
 impl Strict {
     /// Applies a committed entry. Fails only if the entry is malformed, or if this node's state
     /// differs from the leader's.

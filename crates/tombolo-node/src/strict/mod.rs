@@ -21,14 +21,12 @@
 //!
 //! | File | Subject |
 //! |---|---|
-//! | `state`, `epochs` | [`Strict`], its log entries and messages, and its leader epochs |
-//! | `requests` | sending a request, and waiting for its reply; whether this node can serve |
+//! | `state` | [`Strict`], its log entries and messages, and its leader epochs |
+//! | `requests` | sending a request or a change of the catalog; whether this node can serve |
 //! | `leader` | executing batches of requests, and proposing their entries |
-//! | `apply` | applying committed entries and Raft snapshots |
-//! | `catalog`, `catalog_changes` | the catalog, and how a node requests a change of it |
-//! | `visible_catalog` | the catalog that users see while a node catches up |
+//! | `catalog` | the catalog, and the one that users see while a node catches up |
 //! | `timeline` | the time by which keys expire |
-//! | `host` | the start, and the callbacks of the Raft group and of the links |
+//! | `host` | the start; the callbacks of the Raft group; applying entries and snapshots |
 //!
 //! A build without the Cargo feature `strict` compiles `disabled.rs` in place of this module.
 

@@ -1,4 +1,5 @@
-//! The requester's side of a request to a strict table, and whether this node can serve.
+//! The requester's side of strict tables: requests, changes of the catalog, and whether this node
+//! can serve.
 //!
 //! # A request
 //!
@@ -22,8 +23,29 @@
 //!
 //! A node that has not caught up with the log also cannot be sure which tables exist. It only has
 //! *hints*: the table names and database numbers that its peers and its snapshot files mention (see
-//! [`CatalogView`]). The last methods of [`Strict`] here compare the hints with the *published
+//! [`CatalogView`]). [`Strict`] compares the hints with the *published
 //! catalog*, the list of strict tables that users see.
+//!
+//! # Changing the catalog
+//!
+//! The *catalog* is the list of strict tables in the Raft log. A change creates, alters or drops a
+//! strict table, or removes a voter. It is sent to the leader like any other request, and its
+//! result comes from applying the log. The requester then gives the linked nodes a moment to
+//! *publish* the change, that is, to show it to their users. So a client that switches nodes
+//! usually finds its table.
+//!
+//! ## Reserving a database number
+//!
+//! The log cannot reach a node that is cut off. Suppose that A assigns database 4 to the strict
+//! table `locks`, while C is cut off and gets `SELECT 4`. C would create an eventual table, and its
+//! clients would take locks that are not strict. So A first logs a [`Reservation`], and goes on
+//! only when every node has confirmed it.
+//!
+//! ## Removing a voter
+//!
+//! [`Strict::retire`] logs that the node's ids in the Raft group are *retired*, removed for good,
+//! and waits until the node no longer votes. It refuses if the remaining voters would have no
+//! majority.
 
 use super::catalog::{CatalogChange, CatalogView, ChangeError, ChangeResult, LoggedTable};
 use super::state::{Strict, StrictMessage, encode, executed_reply};
@@ -70,6 +92,7 @@ struct Destination<'t> {
     table: Option<&'t RawTable>,
 }
 
+/// Requests, and whether this node can serve.
 impl Strict {
     /// Has the leader execute `call`. When this returns a reply, this node has applied every entry
     /// that the reply depends on.
@@ -435,6 +458,7 @@ impl Strict {
     }
 }
 
+/// Changes of the catalog.
 impl Strict {
     /// Has the leader append a change of the catalog to the Raft log, and waits until this node has
     /// applied it.

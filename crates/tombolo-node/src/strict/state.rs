@@ -1,5 +1,5 @@
-//! [`Strict`], the state of a node's strict tables, and the formats of its log entries and
-//! messages.
+//! [`Strict`], the state of a node's strict tables, its leader [`Epochs`], and the formats of its
+//! log entries and messages.
 //!
 //! The fields of [`Strict`] are private to this file. The other files of the module add the
 //! protocol, and change the state only through the methods here and those of its parts.
@@ -357,8 +357,18 @@ pub(super) struct LeaderEpoch {
     pub(super) leader: u64,
 }
 
-/// The two leader epochs that this node knows: `applied`, the last one that has begun in its log,
-/// and `claimed`, the one that it has proposed as the Raft leader.
+/// The leader epochs as one node knows them.
+///
+/// A *leader epoch* is a span of the Raft log in which one process executes all requests. It starts
+/// with a `Begin` entry, and a request can take effect only in the epoch that it names.
+///
+/// A node knows two epochs. The *applied* epoch is the last one whose `Begin` entry the node has
+/// applied. Every node has one, and names it in its requests. The *claimed* epoch is the one that
+/// this node has proposed as the Raft leader.
+///
+/// For example, node A wins an election while epoch 81 is applied. A claims the random id 37, and
+/// proposes `Begin(37)`. From now on A ignores the requests of epoch 81, and queues those of epoch
+/// 37. A executes them once it has applied `Begin(37)`, and with it every earlier entry.
 ///
 /// Invariant: `applied` changes only together with a reply to all waiting callers. So a caller that
 /// has registered while it [borrowed](Epochs::applied) an epoch always learns when that epoch ends.

@@ -10,10 +10,11 @@
 //! # Pauses
 //!
 //! The application can pause an open table on its node with
-//! [`RawTable::pause`](super::RawTable::pause). The pause lasts while a *guard* ([`PauseGuard`])
-//! exists. Writers that arrive meanwhile wait in the [`PauseQueue`], which keeps their order. For
-//! example, task 1 writes `x = 1` during a pause, and task 2 writes `x = 2` just after the pause
-//! has ended. Task 2 queues behind task 1, so `x` ends up as 2.
+//! [`RawTable::pause`](super::RawTable::pause). The pause lasts while a *guard*
+//! ([`PauseGuard`](super::PauseGuard)) exists. Writers that arrive meanwhile wait in the
+//! [`PauseQueue`], which keeps their order. For example, task 1 writes `x = 1` during a pause, and
+//! task 2 writes `x = 2` just after the pause has ended. Task 2 queues behind task 1, so `x` ends
+//! up as 2.
 
 use crate::clock::{moment, monotonic};
 use crate::error::WriteError;

@@ -1,4 +1,8 @@
-//! Lets an operator inspect conflicts, resolve them by hand, and undo automatic resolutions.
+//! What an operator can do with one table: resolve its conflicts, and revoke its client leases.
+//!
+//! # Conflicts
+//!
+//! An operator can inspect conflicts, resolve them by hand, and undo automatic resolutions.
 //!
 //! Suppose that during a network partition node A writes `x = 1` and node B writes `x = 2`. After
 //! the merge, `x` has two concurrent values, called *siblings* (rule "Siblings"). The table's
@@ -10,9 +14,19 @@
 //!   [`RawTable::resolve`] chooses a value.
 //!
 //! Undoing and resolving are ordinary writes, which replace the values that this node sees. The
-//! automatic resolution is in `registry/maintenance.rs`.
+//! automatic resolution is in `registry.rs`.
 //!
 //! An unresolved key raises an *alarm*, which the node's status shows until the key is resolved.
+//!
+//! # Client leases
+//!
+//! As in etcd, a client is *granted* a lease, keeps renewing it, and writes records with it. Those
+//! records disappear when the lease times out or is *revoked*.
+//!
+//! An operator can list and revoke the leases of all users, and the server uses the same methods to
+//! end the leases of a deleted user. Listings come from the table's lease index, so a page costs
+//! time in proportion to its length. A listing holds the table's lock, so request about a thousand
+//! leases at a time. See rule "Client leases".
 
 use super::RawTable;
 use super::write::WriteRequest;
@@ -138,6 +152,7 @@ fn describe_writes(known: &[String]) -> String {
     format!("its values come from {}", known.join(", "))
 }
 
+/// Conflicts.
 impl RawTable {
     /// Returns this node's conflict log, oldest entry first: the values that merges have discarded,
     /// and the keys that they left unresolved.
@@ -407,6 +422,7 @@ impl RawTable {
     }
 }
 
+/// Client leases, whichever user has taken them.
 impl RawTable {
     /// Examines at most `limit` leases whose ids follow `after`, in the order of their ids. With
     /// `user`, examines only the leases of that user.

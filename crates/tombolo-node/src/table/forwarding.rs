@@ -4,7 +4,7 @@
 //! one task's invocation of a write method. A [`SharedRequest`] collects the operations of several
 //! calls until it is sent, and each call is one *part* of it. This file has the state that the
 //! calls and the sending task share. A request is *frozen* once it is encoded for sending.
-//! `engine/forwarding.rs` explains the mechanism, and drives that state through these steps:
+//! `engine/requests.rs` explains the mechanism, and drives that state through these steps:
 //!
 //! ```text
 //! UnsentRequests::add* ─► pop ─► freeze ─► set_id ─► set_reply        cancel_part at any time
@@ -211,7 +211,7 @@ impl SharedRequest {
     }
 }
 
-/// A task on this node that has registered with `Callers::join` (`leader/mod.rs`) for the reply to
+/// A task on this node that has registered with `Callers::join` (`leader.rs`) for the reply to
 /// a request. It must go on to `Callers::wait`, or call `Callers::leave`.
 pub(crate) struct Caller<N> {
     pub(crate) id: RequestId,

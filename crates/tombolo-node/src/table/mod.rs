@@ -3,8 +3,16 @@
 //!
 //! A [`RawTable`] is a cheap handle, and all its clones share one `TableState`. That state wraps
 //! the pure replication logic of `tombolo-core` in a lock, and keeps the records beside the lock,
-//! so that readers do not need it. This file has the type, its life cycle and the access to its
-//! lock. The other files add one topic each. Begin with `write.rs`, the write path, and `read.rs`.
+//! so that readers do not need it. This file has the type, its life cycle, the access to its
+//! lock, pauses, and eviction. The other methods are grouped by topic:
+//!
+//! | module | topic |
+//! |---|---|
+//! | `write`, `take` | the write path (begin here); pops that are safe to cancel |
+//! | `read` | reads, which usually take no lock |
+//! | `replication` | ops, acknowledgements, the comparison of replicas, and the Raft log |
+//! | `watch` | streams of changes, and watched keys |
+//! | `admin` | conflicts and client leases, as an operator sees them |
 //!
 //! # Terms
 //!
@@ -14,7 +22,7 @@
 //! - The *feed* is the core table's buffer of recent changes, from which watches read.
 //! - A table is *closed* to writes until it has its initial data, and *open* afterwards.
 //! - A peer is *attached* to a table while it gets the stream of this node's ops for that table.
-//! - A *bag* is a table in which each key has several values, called *objects*: see `bag.rs`.
+//! - A *bag* is a table in which each key has several values, called *objects*: see `read.rs`.
 //! - A *conflict function* is the application's own code that merges concurrent values of a key.
 //! - The *cluster time* is the wall-clock time on which most nodes agree. The *table's time*
 //!   decides when keys expire. It is the cluster time, except in a strict table, where it is the
@@ -897,6 +905,7 @@ impl RawTable {
     }
 }
 
+/// Pausing the table on this node, and waiting for the end of a pause.
 impl RawTable {
     /// Pauses the table on this node until the guard is dropped. That also happens when the task
     /// that owns the guard ends, panics or is aborted. With several guards the pause lasts until
@@ -1039,6 +1048,7 @@ impl RawTable {
     }
 }
 
+/// Eviction, and the sharing of key usage between nodes.
 impl RawTable {
     /// Keeps the table listed in the [`EvictableTables`] exactly while this node may evict its
     /// keys. For example, an `ordered` table is added when this node becomes its leader, and
@@ -1158,6 +1168,8 @@ impl Drop for PauseGuard {
 
 /// A writer's permission to write, from [`RawTable::unpaused`]. Dropping it admits the next writer
 /// in the queue.
+///
+/// The module [`access`] explains how the [`PauseQueue`] keeps the order of the writers.
 struct WriterTurn<'t> {
     pause_queue: &'t PauseQueue,
     /// The writer's position at the head of the queue. `None` if the writer did not have to wait.
@@ -1166,6 +1178,16 @@ struct WriterTurn<'t> {
 
 /// The tables in which this node may evict keys now: they have an eviction policy, and this node
 /// may write to them.
+///
+/// All tables share one memory limit, so the best key to evict may be in another table. For
+/// example, a write to `pages` may choose an idle key of `thumbnails`. The writer holds only the
+/// lock of `pages`, and samples the other tables through their lock-free readers
+/// ([`NeighbourTables`]). It deletes the chosen keys after it has released its own lock
+/// ([`EvictableTables::evict_displaced`]).
+///
+/// An eviction is a delete, which reaches every node. So a key that is read only on node B must not
+/// look idle to node A, and the nodes [report](RawTable::report_uses) to each other which keys were
+/// used.
 ///
 /// Lock order: this lock may be taken while a table's lock is held.
 #[derive(Default)]

@@ -12,15 +12,15 @@
 //! This node's copy may lag behind the leader's. In a strict table, [`RawTable::barrier`] waits
 //! until the copy has all acknowledged writes, which makes the next read linearizable.
 //!
-//! The file also has the reads in key order, and the conversion of keys and values to and from text
-//! for people.
+//! The file also has the reads in key order, the reads of bags, and the conversion of keys and
+//! values to and from text for people.
 //!
 //! # Terms
 //!
 //! - A *string* is a plain value under a key, as opposed to a collection.
 //! - A *counter* is a string that `INCR` has changed. It is stored as one record, or *shard*, for
 //!   the increments of each node, and readers see the sum.
-//! - A *bag* is a table in which each key has several values, called *objects*: see `bag.rs`.
+//! - A *bag* is a table in which each key has several values, called *objects*.
 //! - A *typed* table contains serialized Rust values, which tools show as JSON.
 
 use super::long_transaction::supervised_meter;

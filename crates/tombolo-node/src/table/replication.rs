@@ -1,7 +1,7 @@
 //! A table's dealings with its peers.
 //!
 //! The core table (`tombolo_core::Table`) implements the replication rules. This file connects it
-//! to the links and to the callers, in five parts:
+//! to the links and to the callers, in six parts:
 //!
 //! 1. **Ops.** [`RawTable::attach`] starts the stream of this node's ops to a peer.
 //!    [`RawTable::apply_transactions`] applies the ops that a peer sends (rule "Applying ops").
@@ -10,6 +10,7 @@
 //! 3. **Freshness:** an upper bound on how far this node's replica lags behind the others.
 //! 4. **Comparison** of replicas, by version vectors and by [`Digest`]s.
 //! 5. **Dumps,** which read a peer's replica over the link.
+//! 6. **The Raft log,** by which a strict table changes instead of by ops.
 //!
 //! A *receipt* is the public form of a dot, and identifies one write. A *fingerprint* is a checksum
 //! of stored values. To *flush* the links is to write their queued messages to the sockets.
@@ -798,7 +799,7 @@ impl RawTable {
     }
 
     /// Converts a dumped record of a bag to the key and value (*object*) that the application
-    /// wrote. The stored key combines the two: see `bag.rs`.
+    /// wrote. The stored key combines the two: see [`RawTable::record_of_object`].
     fn object_of(&self, (composite, value): (Vec<u8>, Value)) -> Option<(Vec<u8>, Value)> {
         let (key, identity) = composite::decode(&composite)?;
         let object = match self.has_secondary_key() {
@@ -809,6 +810,17 @@ impl RawTable {
     }
 }
 
+/// The steps by which the Raft log changes a strict table (rule "Strict tables").
+///
+/// The leader executes a batch of requests into a log entry, without changing the table
+/// (`begin_entry`). Once the entry is committed, every node applies its writes and its
+/// time (`apply`). A node that is too far behind installs a Raft snapshot instead,
+/// between `begin_install` and `end_install`.
+///
+/// Keys expire by the time in the last applied entry, the *table's time*, so that they expire at
+/// the same log position on every node.
+///
+/// The module `strict` drives these steps. They are here because they need the table's lock.
 #[cfg(feature = "strict")]
 impl RawTable {
     /// Sets the milliseconds by which the time of the Raft log is ahead of the cluster time, the

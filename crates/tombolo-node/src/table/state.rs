@@ -10,8 +10,9 @@
 //! the op knows nothing about clients, but when it unlocks the table, a client that is blocked in
 //! `BLPOP jobs` wakes up.
 //!
-//! The file also has the parts of that state, [`PeerOutbox`] and [`KeyWaitQueues`], and the
-//! [`TableClock`], which readers use without the lock.
+//! The file also has the parts of that state, [`PeerOutbox`] and [`KeyWaitQueues`]; the
+//! [`TableClock`], which readers use without the lock; and the [`WorkLists`], through which the
+//! background tasks learn of work.
 //!
 //! A peer is *attached* to a table while it gets the stream of this node's ops for that table. The
 //! *core table* is the state machine `tombolo_core::Table`. The *cluster time* is the wall-clock
@@ -682,6 +683,13 @@ pub(crate) struct WorkLists {
 }
 
 /// The tables that wait for one background task. Clones refer to the same list.
+///
+/// A node can have thousands of idle tables, so a task that runs often must not scan them all.
+/// Instead, a table adds itself to the task's [`WorkList`] when it has work, and the task takes the
+/// entire list. For example, the first write to `users` lists that table for garbage collection.
+/// Further writes find it listed already, which costs one atomic load.
+///
+/// Invariant: a table is in a list at most once.
 #[derive(Clone, Default)]
 pub(crate) struct WorkList {
     entries: Arc<Mutex<Vec<Arc<WorkListEntry>>>>,

@@ -11,9 +11,9 @@
 //! from that position. So it misses no change, although the content may already reflect some that
 //! follow.
 //!
-//! A watch that keeps up gets its changes from an inbox, which the [`hub`] fills. A watch that
-//! falls behind reads the feed itself. If the feed has already discarded changes that the watch
-//! needs, the watch emits [`WatchEvent::Reset`] and starts again.
+//! A watch that keeps up gets its changes from an inbox, which the [hub](super::watch_hub) fills. A
+//! watch that falls behind reads the feed itself. If the feed has already discarded changes that
+//! the watch needs, the watch emits [`WatchEvent::Reset`] and starts again.
 //!
 //! The feed describes stored records, and the watch converts them to what readers see:
 //!
@@ -28,6 +28,21 @@
 //! A value that expires causes no write, so the feed normally learns of it only seconds later, from
 //! garbage collection. There are two ways to be prompt: [`RawTable::publish_expiries`] for all
 //! watches of a table, and [`Watch::with_prompt_expiry`] for a single watch.
+//!
+//! # Watched keys
+//!
+//! A [`KeyWatch`] is a simpler watch on individual keys, which serves two Redis features:
+//!
+//! - **`WATCH`.** A client watches `balance`, reads it, and sends `MULTI … EXEC`. The [`KeyWatch`]
+//!   becomes a condition of the call, and the leader refuses the call if `balance` has changed.
+//! - **Blocking commands.** A client runs `BLPOP jobs 0` and finds the list empty. It waits in
+//!   [`KeyWatch::arrival`] until an element may have arrived, and then tries again. Every arrival
+//!   since the watch began counts, so an element that arrives just before the wait is not missed.
+//!
+//! Blocked clients that compete for the same elements share a wait queue, and only the first is
+//! woken. The queues are in `table/state.rs`. A client may have a *rank*, which orders it in the
+//! queue, lowest first. The leader assigns ranks to serve the blocked clients of all nodes in
+//! order.
 
 pub use super::watch_hub::Filter;
 
@@ -160,6 +175,7 @@ pub enum WatchEvent<K = Arc<[u8]>, V = Arc<[u8]>> {
     Current,
 }
 
+/// Streams of changes.
 impl RawTable {
     /// Watches the keys that match `filter`. The watch emits their current content, then
     /// [`WatchEvent::Current`], and then their changes.
@@ -257,6 +273,7 @@ impl RawTable {
     }
 }
 
+/// Watched keys.
 impl RawTable {
     /// Begins to watch keys. Pass the watch to [`RawTable::call`], to have the call refused if one
     /// of them has changed since.

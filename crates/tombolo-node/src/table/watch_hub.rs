@@ -10,6 +10,13 @@
 //! The same task frees the feed of an idle table. Otherwise the feeds of 16 Redis databases that
 //! were once watched would keep 64 MiB of old values, even after `FLUSHALL`. A watcher that is
 //! behind still needs the feed, so the task waits until every watcher has taken all of its changes.
+//!
+//! # Finding the watchers of a key
+//!
+//! A table can have thousands of watchers, so a change must not be compared with each of them.
+//! Every [`Filter`] is therefore converted to a half-open [`KeyRange`]. For example, the prefix
+//! `user:` becomes the range from `user:` up to `user;`. An [`IntervalTree`] then finds the ranges
+//! that contain a key.
 
 use super::RawTable;
 use crate::timeouts::FEED_TRIM_DELAY;

@@ -38,7 +38,7 @@
 //! succeeds, and the leader commits through the Raft log (`strict/leader.rs`) instead of `serve`.
 //! The protocols are rule "Local writes" and rule "Requests to the leader".
 //!
-//! The *sequencer* (`leader/mod.rs`) is the leader's queue: it executes the requests of a table one
+//! The *sequencer* (`leader.rs`) is the leader's queue: it executes the requests of a table one
 //! at a time, in the order of their arrival.
 //!
 //! The file follows a write's path: the public methods, which only build a request; `submit`; the
@@ -49,7 +49,7 @@
 //!
 //! - A *procedure* is a function that is registered under a name, so that a request can name it.
 //! - A *conflict function* is the application's own code that merges concurrent values of a key.
-//! - A *bag* is a table in which each key has several values, called *objects*: see `bag.rs`.
+//! - A *bag* is a table in which each key has several values, called *objects*: see `read.rs`.
 //! - A *receipt* is the public form of a dot. It identifies a write in order to wait for its
 //!   acknowledgements.
 //! - A *guarded* handle belongs to a callback that cleans up after a peer that went down. It cannot
@@ -57,7 +57,7 @@
 //!
 //! # Invariants
 //!
-//! - Only `WriteAccess::route` (`access/mod.rs`) decides whether a write may run locally. It reads
+//! - Only `WriteAccess::route` (`access.rs`) decides whether a write may run locally. It reads
 //!   atomics that may be stale, so the commit checks the leader lease again under the table's lock.
 //! - A step hands a write to the next step only if it has written nothing, so a write takes effect
 //!   at most once. If the leader's reply is lost, the caller gets [`WriteError::Uncertain`], and no
@@ -907,7 +907,7 @@ impl RawTable {
     /// execute it. The caller then falls back to [`RawTable::propose`].
     ///
     /// Concurrent calls of plain operations share one request if they can, which saves most of the
-    /// cost of forwarding: see `engine/forwarding.rs`. The Raft back end cannot share requests, so
+    /// cost of forwarding: see `engine/requests.rs`. The Raft back end cannot share requests, so
     /// a strict table sends each call by itself.
     async fn forward<R>(
         &self,
@@ -1135,7 +1135,7 @@ impl RawTable {
     }
 }
 
-// The leader's side of forwarded and proposed writes. The leader's queue (`leader/mod.rs`) calls
+// The leader's side of forwarded and proposed writes. The leader's queue (`leader.rs`) calls
 // these methods for one request at a time.
 
 /// A request that has reached the head of the leader's queue, with all that is needed to run it.

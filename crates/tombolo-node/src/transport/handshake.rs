@@ -698,8 +698,8 @@ mod tests {
         shake_on(dialled, accepted, dialer, acceptor, admit_all(acceptor)).await
     }
 
-    /// Runs a handshake on an open connection. As in the node, both ends close it as soon as there is
-    /// no link.
+    /// Runs a handshake on an open connection. As in the node, both ends close it as soon as there
+    /// is no link.
     async fn shake_on(
         mut dialled: TcpStream,
         mut accepted: TcpStream,
@@ -851,8 +851,8 @@ mod tests {
                 assert!(!contains(&to_acceptor, secret.as_bytes()));
                 assert!(!contains(&to_dialer, secret.as_bytes()));
             }
-            // The acceptor has sent nothing that would let an attacker try out secrets: what follows
-            // the welcome has the length of an encrypted refusal, and a proof is longer.
+            // The acceptor has sent nothing that would let an attacker try out secrets: what
+            // follows the welcome has the length of an encrypted refusal, and a proof is longer.
             let welcome = hello::split_opening(&to_dialer).unwrap().unwrap().1 + CHECKSUM_BYTES;
             let mut refusal = Vec::new();
             hello::encode_handshake(&mut refusal, &Handshake::Refuse(Refusal::Secret));
@@ -1105,8 +1105,8 @@ mod tests {
             outsider.write_all(&[b'x'; 100_000]).await.unwrap();
             let mut reply = Vec::new();
             outsider.read_to_end(&mut reply).await.unwrap();
-            // If the acceptor had closed with bytes unread, the connection would be reset by now. On a
-            // slower network the refusal might have been lost.
+            // If the acceptor had closed with bytes unread, the connection would be reset by now.
+            // On a slower network the refusal might have been lost.
             tokio::time::sleep(Duration::from_millis(50)).await;
             outsider.write_all(b"more").await.unwrap();
             reply
@@ -1259,8 +1259,8 @@ mod tests {
     #[tokio::test]
     async fn a_delayed_handshake_is_no_reason_for_a_refusal() {
         let strict = |name| HandshakeConfig { max_drift: 50, ..local(name) };
-        // A slow connection can hide a clock difference that is larger than allowed. A later, faster
-        // handshake detects that difference.
+        // A slow connection can hide a clock difference that is larger than allowed. A later,
+        // faster handshake detects that difference.
         for clock in [clock, || clock().plus(100), || Millis(clock().0 - 100)] {
             let a = strict("a");
             let b = HandshakeConfig { clock, ..strict("b") };

@@ -19,8 +19,20 @@
 //! suspended VM. The peers may have elected another leader meanwhile. So [`Mesh::has_stalled`]
 //! returns true until they have replied to a ping, and the node does not act as a leader.
 //!
-//! A shorter pause cannot cost the leadership, but the node may have missed writes: see
-//! [`crate::transport::heartbeat`].
+//! # Pauses
+//!
+//! A shorter pause cannot cost the leadership, but the node may have missed writes
+//! (rule "Slow peers").
+//!
+//! Suppose that node C is suspended for two seconds. Node A's writers stop waiting for C, and
+//! acknowledge a write of `x`. When C resumes, it must not serve the old `x`.
+//!
+//! A running node gives regular *signs of life*: its tasks tick, or the heartbeat thread tells the
+//! peers that it is busy. If a sign is overdue, the node is *behind*. A task of the engine waits in
+//! [`Pauses::woken`], fetches the missed writes, and then calls [`Pauses::note_caught_up`].
+//!
+//! Invariant: [`Pauses::is_behind`] is true from the first instant after a pause. It compares the
+//! clock with a deadline, so it does not depend on any task having noticed the pause.
 
 use super::Mesh;
 use super::link::Link;

@@ -13,7 +13,7 @@
 //! arrange a flush through the [`Mesh`](super::Mesh).
 //!
 //! A *piece* is a `Chunk` or the `End` of a sync response; see `flow_control.rs`. A *flow* is a
-//! part of a send queue that keeps its order, such as the ops of one table; see `send_queue.rs`.
+//! part of a send queue that keeps its order, such as the ops of one table; see `writer.rs`.
 //!
 //! # Pings
 //!

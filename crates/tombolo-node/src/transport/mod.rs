@@ -31,11 +31,11 @@
 //!
 //! # Modules
 //!
-//! - [`handshake`], [`security`] and [`noise`] authenticate and encrypt a new connection.
+//! - [`handshake`] and [`security`] authenticate and encrypt a new connection.
 //! - [`link`] chooses the connection for each message, and keeps track of pings.
-//! - [`writer`] and [`send_queue`] buffer the outgoing bytes of one connection.
+//! - [`writer`] queues and writes the outgoing bytes of one connection.
 //! - [`flow_control`] keeps syncs from delaying writes.
-//! - [`activity`], [`heartbeat`] and [`pauses`] take the measurements for failure detection.
+//! - [`activity`] and [`heartbeat`] take the measurements for failure detection.
 //! - [`delegation`] saves thread switches if the node runs on its own thread.
 
 pub(crate) mod activity;

@@ -1,12 +1,23 @@
-//! Chooses how a connection is authenticated and encrypted: by a shared secret, or by certificates.
+//! Authenticates and encrypts a connection: by a shared secret, or by certificates.
 //!
 //! With a secret, the [handshake] proves that both nodes know it, and
-//! exchanges the keys of a [Noise](crate::transport::security) cipher. With certificates, the same
-//! handshake runs inside mutual TLS, as if the nodes had no secret.
+//! exchanges the keys of a [Noise](https://noiseprotocol.org/noise.html) cipher. With certificates,
+//! the same handshake runs inside mutual TLS, as if the nodes had no secret.
 //!
 //! A node that has both accepts either, and dials with the secret. So an operator can switch a
 //! running cluster to certificates: first add them to one node after the other, and then remove the
 //! secret in the same way.
+//!
+//! # Noise
+//!
+//! The `Hello` and the `Welcome` of the handshake carry the two messages of the pattern `NN`, a
+//! Diffie-Hellman exchange without static keys. That protects against eavesdroppers. A man in the
+//! middle is detected by the handshake's proofs of the secret, which cover the keys of both sides.
+//!
+//! Bytes are sent in records, `u16 length | ciphertext`. As usual for AEAD ciphers, to *seal* is to
+//! encrypt and authenticate, and to *open* is to verify and decrypt. Both sides count the records,
+//! and use the count as the nonce. So a record that was changed, dropped, repeated or reordered
+//! cannot be opened.
 
 use super::handshake::{self, AuthenticatedPeer, HandshakeConfig, HandshakeError};
 use crate::timeouts::HANDSHAKE_TIMEOUT;

@@ -15,8 +15,40 @@
 //! Any thread may call [`ConnectionWriter::flush`]. If the socket is full, the flush returns, and
 //! the link's task continues it after [`ConnectionWriter::unblocked`].
 //!
-//! `send_queue.rs` explains the *flows*, which take turns in the queue, and the *overflow*, in
-//! which a full queue drops the ops of one table.
+//! # The order of the queue
+//!
+//! All tables and the Raft group share the data connection of a link. Suppose that a job writes 50
+//! MB into the table `cache`, and that the link carries 20 Mbit/s. In a single queue, the renewal
+//! of a lease in the table `rooms` would wait behind the cache for seconds.
+//!
+//! So the queue is split into *flows* ([`FlowId`]), each of them first-in first-out. The flows take
+//! turns, with about the same number of bytes in each turn. A packet that exceeds a turn is cut
+//! into [`Fragment`]s, so a large value delays only its own flow. As in FQ-CoDel (RFC 8290), a flow
+//! that was idle need not wait for all others, and an overflow hits the longest flow.
+//!
+//! In this module, a *message* is a packet that belongs to no flow, and leaves before all flows.
+//! Messages are the small frames that steer replication, such as table configurations,
+//! acknowledgements, pings and the start of a sync. A *piece* is a `Chunk` or the `End` of a sync.
+//!
+//! A *pong* is the reply to a ping. In an *overflow*, the queue is full, and drops the waiting ops
+//! of one table. The peer is later told of that *gap*, and fills it by a sync.
+//!
+//! # Invariants
+//!
+//! The protocol relies on these orders, and on no others:
+//!
+//! 1. Messages keep their order. For example, `Join` follows the `Declare` of every table.
+//! 2. Nothing overtakes a message. So ops follow the `Declare` and the `Attach` of their table, and
+//!    the chunks of a sync follow its `Begin`.
+//! 3. A flow keeps its order. The ops, requests and replies of a table are one flow. So a request
+//!    follows the earlier writes of its sender, and a reply follows the write that it reports.
+//! 4. A piece follows the earlier ops of its table. The piece may contain their results, but only
+//!    an op says which version its write replaced, and the peer's conflict log needs that.
+//! 5. A pong follows the earlier ops of all tables. If ops were dropped instead, no pong is sent
+//!    until their table has told the peer about the gap.
+//!
+//! Ops and messages may overtake the pieces of their own table. That is safe: the peer must cope
+//! with that order anyway, because a sync from a third node can run beside this node's ops.
 
 use super::security::{MAX_CLEAR, Sealer};
 use bytes::Bytes;

@@ -3,6 +3,12 @@
 //! Each typed handle has a [`Codec`], which chooses among the formats of [`tombolo_node::encoding`]
 //! by the table's kind and encoding. A write also checks that its bytes decode to the original
 //! value; see [`read_back`]. A lookup stores nothing, and skips that check.
+//!
+//! [`PackedRecords`] encodes the records of a bulk write, such as `insert_many`, into one buffer.
+//!
+//! [`encode`] and the functions after it write the *plain* format, which databases share with Redis
+//! clients: text and bytes unchanged, and all else as JSON. [`tombolo_node::encoding::plain`]
+//! chooses the form, and decodes it.
 
 mod read_back;
 
@@ -61,7 +67,7 @@ where
 pub(crate) struct Codec {
     table: Arc<str>,
     kind: Kind,
-    /// True if the table has `encoding=bytes`, and so uses the [`plain`] format instead.
+    /// True if the table has `encoding=bytes`, and so uses the plain format instead.
     is_plain: bool,
 }
 

@@ -1,4 +1,13 @@
-//! The data types that Redis clients see as strings: [`Value`] and [`Counter`].
+//! The handles of a database's data types: [`Value`], [`Counter`], [`List`], [`Map`], [`Set`] and
+//! [`SortedSet`].
+//!
+//! Redis clients see the first two as strings. A read decodes the elements in this node's copy. A
+//! write is one [`Edit`]; see [`super::key`].
+//!
+//! A pop from a list needs more care than other writes, because its future may be dropped after the
+//! leader has removed the element. The node keeps such an element, and either gives it to the next
+//! pop of the same key or puts it back. So each pop first checks for an element that a cancelled
+//! pop has left.
 
 use super::key::{KeyHandle, expiring, flag, handle, is_done, number, put, ranks};
 use crate::codec::{self, EncodesAs};

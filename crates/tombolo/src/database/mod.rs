@@ -6,7 +6,8 @@
 //! example, the list that `database.list("jobs")` returns is the list that `LPOP jobs` pops.
 //!
 //! This file has the database, and the methods that return a typed handle for one key. `key.rs` has
-//! what all handles share, and the other files have the handles of the data types.
+//! what all handles share, and `handles.rs` has the handles of the data types, except for streams
+//! and locks.
 
 mod handles;
 mod key;

@@ -2,7 +2,8 @@
 //! table.
 //!
 //! The reads of single keys are generic over a [`Source`], so that the same methods work on the
-//! table and inside a transaction.
+//! table and inside a transaction. An [`Iter`] copies a page of records at a time, so that others
+//! can write meanwhile.
 
 use super::{Source, Table};
 use crate::codec::{Codec, DecodeError, EncodesAs};
@@ -432,7 +433,11 @@ pub(super) struct PageSource<T> {
     pub(super) decode: Decode<T>,
 }
 
-/// Iterates over a table, with the guarantees of [`Table::iter`](crate::typed::Table::iter).
+/// Iterates over a table, with the guarantees of [`Table::iter`].
+///
+/// An iterator holds no lock between two items. It copies a page of records at a time, and
+/// remembers where to continue: a scan cursor in an unsorted table, or the last key in a sorted
+/// one.
 pub(super) struct Iter<T>(IterKind<T>);
 
 enum IterKind<T> {

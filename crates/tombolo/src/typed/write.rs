@@ -1,11 +1,28 @@
-//! The unconditional writes of typed tables and bags, such as `insert` and `remove`.
+//! The writes of typed tables: unconditional writes, atomic operations on single keys, and batches.
 //!
-//! Such a write can take three paths. In an `eventual` table it is applied on this node at once,
-//! which is the fast path. In a table with a leader, it is forwarded as a list of operations. And
-//! in a transaction, those operations are applied to the transaction.
+//! # Unconditional writes
+//!
+//! A write of a table or bag such as `insert` or `remove` can take three paths. In an `eventual`
+//! table it is applied on this node at once, which is the fast path. In a table with a leader, it
+//! is forwarded as a list of operations. And in a transaction, those operations are applied to the
+//! transaction.
 //!
 //! Each method describes its write only once, as a closure that calls a [`WriteTarget`]. The target
 //! either applies each call directly, or collects the operations.
+//!
+//! # Atomic operations
+//!
+//! A Rust closure cannot be sent to the leader, so methods such as `update` use compare-and-swap
+//! (rule "Requests to the leader").
+//! For example, node B reads 5 from its copy, computes 6, and asks the leader to write 6 if the key
+//! still contains 5. If the key contains 7 by then, the leader replies with 7, and B calls the
+//! closure again. The loop ends with [`Refused::Contended`] when the timeout has passed.
+//!
+//! # Batches
+//!
+//! Suppose that an application moves a value from the key `a` to the key `b`. With two separate
+//! writes, a reader could find the value under both keys, or under neither. A [`Batch`] collects
+//! both writes, and commits them together. Unlike a transaction, a batch reads nothing.
 
 use super::pending::{WriteCall, WriteOptions};
 use super::{Source, Table, Transaction, Write};
