@@ -5,7 +5,7 @@
 //! the conversion from JSON copies these details from an *example*: a key or value that the table
 //! already has.
 
-pub(crate) use msgpack::show as show_value;
+pub(crate) use msgpack::to_json as show_value;
 
 use super::{key, msgpack};
 use serde_json::value::RawValue;
@@ -14,7 +14,7 @@ use tombolo_core::Kind;
 /// Returns a key as JSON. `None` if the bytes are no key of this kind of table.
 pub(crate) fn show_key(kind: Kind, key: &[u8]) -> Option<String> {
     match kind {
-        Kind::OrderedSet => key::show(key),
+        Kind::OrderedSet => key::to_json(key),
         Kind::Set | Kind::Bag => show_value(key, usize::MAX),
     }
 }
@@ -23,14 +23,14 @@ pub(crate) fn show_key(kind: Kind, key: &[u8]) -> Option<String> {
 /// example does not determine them.
 pub(crate) fn write_key(kind: Kind, json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
     match kind {
-        Kind::OrderedSet => key::write(json, example),
-        Kind::Set | Kind::Bag => msgpack::write_key(json, example),
+        Kind::OrderedSet => key::from_json(json, example),
+        Kind::Set | Kind::Bag => msgpack::key_from_json(json, example),
     }
 }
 
 /// Returns the bytes of the value `json`. `None` if it is nested too deeply.
 pub fn write_value(kind: Kind, json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
-    let value = msgpack::write_value(json, example)?;
+    let value = msgpack::value_from_json(json, example)?;
     // A bag identifies an object by its bytes, which must not depend on the order of fields.
     if kind == Kind::Bag { msgpack::sorted(&value) } else { Some(value) }
 }

@@ -727,9 +727,9 @@ impl<'de> de::VariantAccess<'de> for &mut KeyReader<'_> {
 /// An application stores a key such as `(7u32, "a")` as bytes. A tool must show that key as
 /// `[7,"a"]`, and does not know its Rust type. Each key therefore ends with its *shape*, tokens
 /// that describe the bytes (see [`KeyWriter`]). This function follows the shape of the key itself.
-/// JSON does not say whether 7 is a `u32` or a `u64`, so [`write()`] takes the shape from a stored
-/// key.
-pub(crate) fn show(key: &[u8]) -> Option<String> {
+/// JSON does not say whether 7 is a `u32` or a `u64`, so [`from_json`] takes the shape from a
+/// stored key.
+pub(crate) fn to_json(key: &[u8]) -> Option<String> {
     let mut showing = KeyToJson { key: KeyReader { rest: key }, out: String::new() };
     let token = showing.token()?;
     showing.value(token, 0)?;
@@ -738,7 +738,7 @@ pub(crate) fn show(key: &[u8]) -> Option<String> {
 
 /// Encodes `json` as a key with the same shape as the stored key `example`. Returns `None` if the
 /// JSON does not fit that shape. Only a string can be encoded without an example.
-pub(crate) fn write(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
+pub(crate) fn from_json(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
     let example = example.unwrap_or(&[String::TOKEN]);
     let mut writing = JsonToKey { example, out: Vec::new() };
     let token = writing.token()?;
@@ -994,9 +994,9 @@ mod tests {
         assert_eq!(a.cmp(&b), one.cmp(other), "{one:?} {a:?} and {other:?} {b:?}");
         assert!(a == b || !b.starts_with(&a), "{one:?} is the beginning of {other:?}");
         assert_eq!(&decode::<K>(&a).unwrap(), one);
-        let shown = crate::encoding::key::show(&a).unwrap();
+        let shown = super::to_json(&a).unwrap();
         let json = serde_json::from_str(&shown).unwrap();
-        assert_eq!(crate::encoding::key::write(json, Some(&a)), Some(a), "{shown}");
+        assert_eq!(super::from_json(json, Some(&a)), Some(a), "{shown}");
     }
 
     proptest! {
@@ -1058,7 +1058,7 @@ mod tests {
         fn decoding_arbitrary_bytes_never_panics(bytes in vec(0u8..4, 0..60)) {
             let _ = decode::<Key>(&bytes);
             let shape = bytes.iter().map(|byte| b"[.s#"[usize::from(*byte)]);
-            let _ = crate::encoding::key::show(&Vec::from_iter(bytes.iter().copied().chain(shape)));
+            let _ = super::to_json(&Vec::from_iter(bytes.iter().copied().chain(shape)));
             let _ = decode::<(u64, f32, char, Option<bool>)>(&bytes);
             if let Ok(texts) = decode::<Vec<(Id, String)>>(&bytes) {
                 prop_assert_eq!(encode(&texts).unwrap(), bytes);

@@ -1282,7 +1282,7 @@ fn append_sorted(reader: &mut Reader<'_>, out: &mut Vec<u8>) -> Option<()> {
 
 /// Returns a value as JSON, truncated shortly after `limit` bytes. Returns `None` if the bytes are
 /// not exactly one value.
-pub fn show(value: &[u8], limit: usize) -> Option<String> {
+pub fn to_json(value: &[u8], limit: usize) -> Option<String> {
     let reader = Reader { rest: value };
     let mut showing = ValueToJson { reader, out: String::new(), limit, is_name: false };
     let is_complete = showing.value(0).and_then(|()| showing.reader.at_end()).is_some();
@@ -1369,14 +1369,14 @@ impl ValueToJson<'_> {
 
 /// Encodes `json` as a key of the same form as the stored key `example`. Returns `None` if the JSON
 /// does not fit that form, or if it is ambiguous and there is no example.
-pub(crate) fn write_key(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
+pub(crate) fn key_from_json(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
     JsonToValue { is_key: true, depth: 0 }.value(json.get(), example)
 }
 
 /// Encodes `json` as a value. The stored value `example` decides what JSON leaves open: the width
 /// of floats, which lists are bytes, and the types of map keys. Returns `None` if the JSON is
 /// nested too deeply.
-pub(crate) fn write_value(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
+pub(crate) fn value_from_json(json: &RawValue, example: Option<&[u8]>) -> Option<Vec<u8>> {
     JsonToValue { is_key: false, depth: 0 }.value(json.get(), example)
 }
 
@@ -1439,7 +1439,7 @@ impl JsonToValue {
         for pair in examples.chunks_exact(2) {
             let name = match head(pair[0])? {
                 Item::Text(name) => String::from_utf8_lossy(name).into_owned(),
-                _ => show(pair[0], usize::MAX).unwrap_or_default(),
+                _ => to_json(pair[0], usize::MAX).unwrap_or_default(),
             };
             if let Some(value) = entries.remove(&name) {
                 out.extend_from_slice(pair[0]);

@@ -6,8 +6,8 @@
 //!
 //! [`PackedRecords`] encodes the records of a bulk write, such as `insert_many`, into one buffer.
 //!
-//! [`encode`] and the functions after it write the *plain* format, which databases share with Redis
-//! clients: text and bytes unchanged, and all else as JSON. [`tombolo_node::encoding::plain`]
+//! [`encode_plain`] and the functions after it write the *plain* format, which databases share with
+//! Redis clients: text and bytes unchanged, and all else as JSON. [`tombolo_node::encoding::plain`]
 //! chooses the form, and decodes it.
 
 mod read_back;
@@ -434,7 +434,7 @@ where
     };
     let nulls = |json: &[u8]| json.windows(4).filter(|word| word == b"null").count();
     if let Some(packed) = (nulls(&bytes) > 0).then(|| packed(value)).flatten() {
-        let exact = msgpack::show(&packed, usize::MAX);
+        let exact = msgpack::to_json(&packed, usize::MAX);
         if exact.is_some_and(|exact| nulls(exact.as_bytes()) < nulls(&bytes)) {
             return Err(read_back_error("value", "JSON has only finite numbers"));
         }

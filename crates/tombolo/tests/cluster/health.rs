@@ -174,7 +174,7 @@ async fn another_protocol_and_a_closed_port_are_reported_differently() {
     let a = start("a", &[]).await;
     // One address leads to another protocol, the other to no process.
     let outsider = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let strange = outsider.local_addr().unwrap().to_string();
+    let http_server = outsider.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = outsider.accept().await {
             let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
@@ -185,7 +185,7 @@ async fn another_protocol_and_a_closed_port_are_reported_differently() {
         closed.local_addr().unwrap().to_string()
     };
     let there = a.status().address;
-    let join = [strange.clone(), empty.clone(), there.clone()];
+    let join = [http_server.clone(), empty.clone(), there.clone()];
     let b = builder("b").join(join).start().await.unwrap();
     until("each address is known for what it is", || {
         let nodes = b.status().discovery.nodes;
@@ -193,10 +193,10 @@ async fn another_protocol_and_a_closed_port_are_reported_differently() {
         let is = |address: &str, is: fn(&Reachability) -> bool| {
             at(address).is_some_and(|node| is(&node.reach))
         };
-        is(&strange, |reach| matches!(reach, Reachability::NotTombolo(_)))
+        is(&http_server, |reach| matches!(reach, Reachability::NotTombolo(_)))
             && is(&empty, |reach| matches!(reach, Reachability::Nobody(_)))
             && is(&there, |reach| *reach == Reachability::Linked("a".to_owned()))
-            && at(&strange).is_some_and(|node| node.is_without_tombolo())
+            && at(&http_server).is_some_and(|node| node.is_without_tombolo())
     })
     .await;
 }
