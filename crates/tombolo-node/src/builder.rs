@@ -32,7 +32,10 @@ use crate::persistence::data_dir;
 use crate::persistence::snapshot::{CheckedSnapshots, SnapshotManager};
 use crate::registry::{RegistryHost, TableIndex};
 use crate::table::NodeResources;
-use crate::timeouts::PORT_RELEASE_TIMEOUT;
+use crate::timeouts::{
+    DEFAULT_ACK_TIMEOUT, DEFAULT_FORGET_AFTER, DEFAULT_MAX_DRIFT, DEFAULT_SNAPSHOT_INTERVAL,
+    PORT_RELEASE_TIMEOUT, START_POLL_INTERVAL,
+};
 use crate::transport::Mesh;
 use crate::transport::flow_control::Throttle;
 use crate::transport::handshake::{HandshakeConfig, NodeProfile};
@@ -130,9 +133,9 @@ impl Default for NodeBuilder {
             plain_links: false,
             insecure: false,
             ack: Ack::All,
-            ack_timeout: Duration::from_secs(5),
-            max_drift: Duration::from_secs(1),
-            forget_after: Duration::from_secs(3_600),
+            ack_timeout: DEFAULT_ACK_TIMEOUT,
+            max_drift: DEFAULT_MAX_DRIFT,
+            forget_after: DEFAULT_FORGET_AFTER,
             started_after: 0,
             bootstrap: BootstrapRule::default(),
             reconnect: None,
@@ -144,7 +147,7 @@ impl Default for NodeBuilder {
             hooks: Vec::new(),
             down_hooks: Vec::new(),
             data_dir: None,
-            snapshot_every: Duration::from_secs(60),
+            snapshot_every: DEFAULT_SNAPSHOT_INTERVAL,
             on_current_runtime: false,
         }
     }
@@ -505,7 +508,7 @@ impl NodeBuilder {
             // Wait until the node has dialled all addresses that it knows. A peer may reply that
             // another process has this node's name, and then the start must fail.
             while !node.engine().machine().lock().has_started() {
-                timer::sleep(Duration::from_millis(5)).await;
+                timer::sleep(START_POLL_INTERVAL).await;
             }
             // Learn the peers' subscriptions, so that the application's first messages reach their
             // subscribers.

@@ -2,8 +2,9 @@
 //!
 //! The timeouts that an operator can set are in [`NodeBuilder`](crate::NodeBuilder). By default,
 //! `ping_interval` is 1 s, `node_timeout` is 3 s and `ack_timeout` is 5 s. `tombolo-core` derives
-//! the timeouts of failure detection and leadership from those settings. The parameters of the
-//! congestion control are in `transport::flow_control`, beside their algorithm.
+//! the timeouts of failure detection and leadership from those settings. A constant whose name ends
+//! in `_MILLIS` is a number of milliseconds, for code that computes with the clocks of
+//! `tombolo-core`.
 //!
 //! A name that ends in `_POLL_INTERVAL` is the sleep of a loop that tests a condition. Such an
 //! interval mostly trades latency against CPU time. Check these relations before you change any
@@ -20,6 +21,13 @@
 //!   of a dial. Otherwise the node would forget a refusal that still applies.
 //! - **Busy nodes.** A node that applies a large transaction extends the timeouts of the peers and
 //!   writers that wait for it, by at most [`MAX_BUSY_TIME`].
+//! - **Flow control.** `transport::flow_control` explains the window that limits a sync.
+//!   [`THIN_PATH_DELAY`] is well below [`LATE_PONG_MILLIS`], so that a ping behind a sync on a slow
+//!   path does not make the connection look stuck.
+//! - **Pauses.** [`SHORT_PAUSE_MILLIS`] is three times [`EXPIRY_POLL_INTERVAL`], so that one late
+//!   check for expired keys does not count as a pause of the process.
+//! - **Conflict functions.** [`FUNCTION_GRACE_MILLIS`] spans several checks at
+//!   [`CONFLICT_FUNCTION_POLL_INTERVAL`], so that a function that arrives late raises no alarm.
 //! - **Locks.** A wait for a lock blocks a thread of the runtime for at most
 //!   [`BLOCK_IN_PLACE_THRESHOLD`]. The minimum time slices of background tasks are shorter than
 //!   that threshold, so an ordinary step of such a task does not make a waiting writer give up its
@@ -35,8 +43,24 @@
 //! - **Strict tables.** `STRICT_TICK` < `STRICT_LEADER_CONTACT_WINDOW` < `STRICT_OUTAGE_THRESHOLD`,
 //!   and a Raft election must fit into the last. `RESERVATION_TTL` must be longer than
 //!   `RESERVATION_CONFIRM_TIMEOUT` plus the write that uses the reservation.
+//! - **The time of strict tables.** After all clocks have jumped, the leader must log their new
+//!   offset before the nodes abandon it, so `CLOCK_RETURN_MILLIS` < `MAX_CLOCK_DIVERGENCE_MILLIS`.
 
 use std::time::Duration;
+
+// Defaults of settings
+
+/// Default of the time for which a write waits for its acknowledgements.
+pub(crate) const DEFAULT_ACK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Default of the time by which the clocks of two nodes may differ.
+pub(crate) const DEFAULT_MAX_DRIFT: Duration = Duration::from_secs(1);
+
+/// Default of the time after which the cluster forgets a node that is down.
+pub(crate) const DEFAULT_FORGET_AFTER: Duration = Duration::from_secs(3_600);
+
+/// Default of the interval between two snapshots of a table.
+pub(crate) const DEFAULT_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(60);
 
 // Connecting to a peer
 
@@ -70,6 +94,12 @@ pub(crate) const NAME_REFUSAL_EXPIRY: Duration = Duration::from_secs(6);
 /// Time for which a peer cannot link after it was banned for breaking the protocol. Without a ban,
 /// the peer would reconnect at once, and each attempt would add lines to the log.
 pub(crate) const PEER_BAN_DURATION: Duration = Duration::from_secs(60);
+
+/// Delay after the node has failed to accept a connection, usually for lack of file descriptors.
+pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Time after which a repeated refusal of a peer is logged again.
+pub(crate) const REFUSAL_LOG_WINDOW_MILLIS: u64 = 30_000;
 
 // Discovery and membership
 
@@ -138,6 +168,62 @@ pub(crate) const MAX_DEFERRAL: Duration = Duration::from_secs(600);
 /// this node's data is.
 pub(crate) const STALENESS_PING_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Lower limit of the interval between two TCP keepalive probes.
+pub(crate) const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time for which the peers are pinged at [`STALENESS_PING_INTERVAL`] after the application has
+/// asked how up to date this node's data is.
+pub(crate) const FRESHNESS_WATCH_MILLIS: u64 = 10_000;
+
+/// A peer is pinged once its data on this node may be this many milliseconds old. That applies only
+/// if the application has ever asked how up to date the data is.
+pub(crate) const STALE_PONG_MILLIS: u64 = 1_000;
+
+/// The time within which a node tells its peers of a new write, by a report of its version vector.
+pub(crate) const REPORT_DELAY_MILLIS: u64 = 200;
+
+/// Time that a server needs to read all its client connections after the node has caught up from a
+/// pause of its process. A request that is read within this time may have been sent during the
+/// pause.
+pub(crate) const INPUT_DRAIN_MILLIS: u64 = 250;
+
+/// Age of an unanswered ping from which the data connection may be stuck.
+pub(crate) const LATE_PONG_MILLIS: u64 = 500;
+
+/// Response time at which the status shows a peer as slow.
+pub(crate) const SLOW_REPLY_MILLIS: u64 = 1_000;
+
+/// Time for which a link remembers the peer's slowest reply, for the status.
+pub(crate) const SLOW_REPLY_MEMORY_MILLIS: u64 = 60_000;
+
+// Flow control of syncs
+
+/// The time by which sync data may delay other messages on a slow network path. If half a round
+/// trip is longer, that is used instead.
+pub(crate) const THIN_PATH_DELAY: Duration = Duration::from_millis(50);
+
+/// A sync chunk counts as having waited in a queue if it takes this much longer than the fastest
+/// recent chunk. If a quarter of the round trip is longer, that is used instead, because the delay
+/// of a long path varies more.
+pub(crate) const MIN_ALLOWED_DELAY: Duration = Duration::from_millis(2);
+
+/// The age after which the *baseline*, the delay of the fastest recent chunk, is measured anew,
+/// because the path may have become slower. That happens only while the window is at most
+/// `INITIAL_WINDOW`. A larger window causes a queue itself, whose delay would become part of the
+/// baseline, and so allow an ever longer queue.
+pub(crate) const BASELINE_EXPIRY: Duration = Duration::from_secs(10);
+
+/// Makes the *window*, the limit on the unprocessed bytes of syncs, grow faster on a path with a
+/// long round trip.
+///
+/// Normally a chunk that was not delayed grows the window by one *step*, which is half the chunk's
+/// size. If the chunk was about as fast as the fastest ever, the window takes one step for each
+/// `ROUND_TRIP_PER_STEP` of the round trip, up to `MAX_GROWTH_STEPS`.
+pub(crate) const ROUND_TRIP_PER_STEP: Duration = Duration::from_millis(10);
+
+/// Time for which a sync can save up the unused part of the operator's bandwidth limit.
+pub(crate) const MAX_BURST_TIME: Duration = Duration::from_millis(100);
+
 // Writes
 
 /// Longest delay of a write with `Ack::Local` while the send queues to all peers are congested.
@@ -186,6 +272,13 @@ pub(crate) const PUT_BACK_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// If a call that reads a Redis stream is cancelled after entries were delivered to its consumer,
 /// the node keeps those entries for this time, so that the consumer's next call gets them.
 pub(crate) const UNCLAIMED_ENTRIES_TTL: Duration = Duration::from_secs(60);
+
+/// Time for which the cancellation of a request waits for a leader.
+pub(crate) const CANCELLATION_TIMEOUT_MILLIS: u32 = 5_000;
+
+/// If the memory budget for clients is exceeded, the node disconnects its largest clients. A
+/// transaction waits at most this long for them to free their memory, in sleeps of one millisecond.
+pub(crate) const MAX_MEMORY_WAIT_MILLIS: usize = 200;
 
 // Locks and time slices
 
@@ -243,6 +336,24 @@ pub(crate) const KEY_USE_REPORT_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which the node checks that the conflict functions of its tables are available.
 pub(crate) const CONFLICT_FUNCTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+// Calls into the application
+
+/// Age at which a running call of a hook, conflict function or discovery backend appears in the
+/// status.
+pub(crate) const LONG_CALL_MILLIS: u64 = 1_000;
+
+/// Time in milliseconds after which a running call of a conflict function counts as stuck.
+pub(crate) const STUCK_CALL_MILLIS: u64 = 100;
+
+/// After the application's conflict function has panicked for a key, reads of that key do not call
+/// the function again for up to this many milliseconds. They treat the key as unresolved.
+pub(crate) const PANIC_PAUSE_MILLIS: u64 = 1_000;
+
+/// Milliseconds for which a table's conflict function may be absent before an alarm is raised. The
+/// source of a Lua function can arrive after its table, and an application opens its tables some
+/// time after it has started.
+pub(crate) const FUNCTION_GRACE_MILLIS: u64 = 5_000;
+
 // Watches and publish/subscribe
 
 /// Interval at which a table is checked for keys that have expired, in order to publish their
@@ -290,6 +401,20 @@ pub(crate) const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(15);
 /// discarded.
 pub(crate) const PUBSUB_PEER_EXPIRY: Duration = Duration::from_secs(60);
 
+/// If the last check for expired keys was at least this long ago, the process was probably
+/// suspended.
+pub(crate) const SHORT_PAUSE_MILLIS: u64 = 150;
+
+/// Two mechanisms detect that the process was suspended: the node's watchdog notices long
+/// suspensions, and `TableClock::is_expiry_check_late` short ones. Their ranges overlap by this
+/// many milliseconds, so that no suspension is missed by both.
+pub(crate) const PAUSE_OVERLAP_MILLIS: u64 = 400;
+
+/// Each check for expired collections starts this many milliseconds before the time at which the
+/// previous check ended. Without that overlap, it would miss a collection that arrives from a peer
+/// just after its expiry time.
+pub(crate) const DEADLINE_LATENESS_MILLIS: u64 = 100;
+
 // Snapshots and restores
 
 /// Time that the node's previous process gets to release the lock on the data directory.
@@ -314,6 +439,12 @@ pub(crate) const RESTORE_ACK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval at which a restore checks which writes the peers have acknowledged.
 pub(crate) const RESTORE_ACK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Interval between two attempts to lock the data directory, within [`DATA_DIR_LOCK_TIMEOUT`].
+pub(crate) const DATA_DIR_LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Interval at which a restore checks whether a table has caught up.
+pub(crate) const RESTORE_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 // Startup and shutdown
 
 /// Longest time for which a failed start waits until the node's port is free again.
@@ -336,6 +467,12 @@ pub(crate) const SHUTDOWN_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Time within which a removed node must have left the cluster, once it is no longer a voter.
 pub(crate) const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Interval at which a starting node checks whether it has dialled all addresses that it knows.
+pub(crate) const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Interval at which a shutdown flushes the links, and checks whether its current wait is over.
+pub(crate) const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 // Strict tables
 
@@ -385,3 +522,29 @@ pub(crate) const CATALOG_PROPAGATION_TIMEOUT: Duration = Duration::from_millis(5
 /// Timeout for committing the removal of a voter, and again for the removal to take effect.
 #[cfg(feature = "strict")]
 pub(crate) const VOTER_REMOVAL_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// The milliseconds by which a table's logged time may be out of date when the leader answers only
+/// read barriers, provided that no key is due to expire. Without this tolerance, each barrier would
+/// need a log entry just to advance the time.
+#[cfg(feature = "strict")]
+pub(crate) const MAX_BARRIER_LAG_MILLIS: u64 = 10;
+
+/// Lower limit of the tolerance within which the strict tables accept a difference between clocks;
+/// see `strict::timeline`.
+#[cfg(feature = "strict")]
+pub(crate) const MIN_CLOCK_TOLERANCE_MILLIS: i64 = 1_000;
+
+/// The age that the leader assumes at most for a voter's report of its time. The leader's time may
+/// be ahead of a report by this much without being wrong.
+#[cfg(feature = "strict")]
+pub(crate) const MAX_TIME_REPORT_AGE_MILLIS: i64 = 1_000;
+
+/// After a jump of its clock, a node keeps its own offset for this long. If it has a leader, and
+/// the leader has not logged that offset by then, the node returns to the logged offset.
+#[cfg(feature = "strict")]
+pub(crate) const MAX_CLOCK_DIVERGENCE_MILLIS: i64 = 10_000;
+
+/// The time that the nodes need to notice that all clocks have jumped back, and to log the new
+/// offset.
+#[cfg(feature = "strict")]
+pub(crate) const CLOCK_RETURN_MILLIS: i64 = 2_500;

@@ -2,14 +2,21 @@
 #![deny(missing_docs)]
 
 use async_trait::async_trait;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
+use timeouts::LOGOUT_RETENTION;
 use tombolo::{CreateError, Definition, Node, Policy, Table, WriteError};
 use tower_sessions_core::SessionStore;
 use tower_sessions_core::session::{Id, Record};
 use tower_sessions_core::session_store::{Error, Result};
 
-/// The shortest time for which a logout is stored.
-const LOGOUT_RETENTION: Duration = Duration::from_secs(24 * 3_600);
+/// The durations of this crate. The timeouts of its writes are those of the node.
+mod timeouts {
+    use std::time::Duration;
+
+    /// The shortest time for which a logout is stored. It must outlast a network partition, so that
+    /// the logout still wins over the session after the heal.
+    pub(crate) const LOGOUT_RETENTION: Duration = Duration::from_secs(24 * 3_600);
+}
 
 /// A session store that keeps its sessions in a replicated table. Sessions expire automatically, so
 /// you need no cleanup task.

@@ -5,17 +5,14 @@
 //! `cluster.split(&[0])` cuts the links between `n0` and the other nodes, and `cluster.heal()`
 //! restores them.
 
+use crate::timeouts::{SETTLE_POLL_INTERVAL, SETTLE_TIMEOUT};
 use crate::{Node, NodeBuilder};
 use std::fmt;
 use std::net::SocketAddr;
 use std::ops::Index;
-use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_io::timer::sleep;
 use tombolo_status::{NodeState, Status};
-
-/// Time after which [`Cluster::settle`] panics, and so fails the test.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Configure = Box<dyn Fn(usize, NodeBuilder) -> NodeBuilder + Send + Sync>;
 
@@ -167,7 +164,7 @@ impl Cluster {
         let begun = Instant::now();
         while let Some(why) = self.unsettled() {
             assert!(begun.elapsed() < SETTLE_TIMEOUT, "the cluster has not settled: {why}");
-            sleep(Duration::from_millis(10)).await;
+            sleep(SETTLE_POLL_INTERVAL).await;
         }
     }
 

@@ -29,11 +29,11 @@ use crate::persistence::snapshot::invalid_content;
 use crate::scheduling::yield_cpu;
 use crate::table::RawTable;
 use crate::timeouts::{
-    RESTORE_ACK_POLL_INTERVAL, RESTORE_ACK_TIMEOUT, RESTORE_CATCH_UP_TIMEOUT, RESTORE_WRITE_TIMEOUT,
+    RESTORE_ACK_POLL_INTERVAL, RESTORE_ACK_TIMEOUT, RESTORE_CATCH_UP_POLL_INTERVAL,
+    RESTORE_CATCH_UP_TIMEOUT, RESTORE_WRITE_TIMEOUT,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashSet};
-use std::time::Duration;
 use tombolo_core::{Dot, Incarnation, LeaseId, OwnerDown, Policy, TableConfig, VersionVector};
 use tombolo_data::Value;
 use tombolo_data::saved::{CollectionSaver, Comparison, KeyState, Piece};
@@ -645,7 +645,7 @@ impl TableRestore {
             if current().monotonic() - begun >= RESTORE_CATCH_UP_TIMEOUT {
                 return Err(self.failure(WriteError::NotReady));
             }
-            timer::sleep(Duration::from_millis(10)).await;
+            timer::sleep(RESTORE_CATCH_UP_POLL_INTERVAL).await;
         }
         table.barrier(RESTORE_WRITE_TIMEOUT).await.map_err(|error| self.failure(error))
     }

@@ -22,6 +22,7 @@ pub use tombolo_store::{Resolution, Resolver, Sibling};
 
 use crate::clock::{monotonic, monotonic_system_time};
 use crate::lifecycle::Lifecycle;
+use crate::timeouts::LONG_CALL_MILLIS;
 use events::{CleanupGuard, EventStream, Events, Hook, Listener, NodeEvent, run_hook};
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
@@ -37,9 +38,6 @@ const SYNC_CALLBACK_NAME: &str = "resolver, around a sync";
 /// Maximum number of calls of `Resolver::begin` and `Resolver::finish` that may run at once for one
 /// table.
 const MAX_SYNC_CALLBACKS: usize = 8;
-
-/// Age in milliseconds at which a running call appears in the status.
-const LONG_CALL_MILLIS: u64 = 1_000;
 
 /// Number of different faults that are kept; newer ones replace the oldest.
 const MAX_FAULTS: usize = 64;

@@ -17,6 +17,7 @@
 use super::{Functions, Resolution, Resolver, Sibling, Version};
 use crate::clock::{moment, monotonic};
 use crate::encoding::field::Path;
+use crate::timeouts::{PANIC_PAUSE_MILLIS, STUCK_CALL_MILLIS};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,13 +25,6 @@ use tombolo_core::{EntryRef, Kind, Millis, Policy, TableConfig};
 use tombolo_data::encoding::{BagFormat, SecondKey};
 use tombolo_data::{MergedSiblings, Subject};
 use tombolo_store::{SiblingView, ViewResult};
-
-/// After the application's conflict function has panicked for a key, reads of that key do not call
-/// the function again for up to this many milliseconds. They treat the key as unresolved.
-const PANIC_PAUSE_MILLIS: u64 = 1_000;
-
-/// Time in milliseconds after which a running call of a conflict function counts as stuck.
-const STUCK_CALL_MILLIS: u64 = 100;
 
 /// Once this many calls of a table's conflict function are stuck, the function is not called for
 /// any further key, because each stuck call occupies a thread.

@@ -23,8 +23,8 @@ use super::reader::{self, ConnectionError};
 use crate::lifecycle::Lifecycle;
 use crate::membership::discovery;
 use crate::timeouts::{
-    CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, LINK_COMPLETION_TIMEOUT, NAME_TAKEN_RETRY_DELAY,
-    SLOW_HANDSHAKE_THRESHOLD,
+    ACCEPT_RETRY_DELAY, CONNECT_TIMEOUT, FIRST_BYTE_TIMEOUT, LINK_COMPLETION_TIMEOUT,
+    NAME_TAKEN_RETRY_DELAY, SLOW_HANDSHAKE_THRESHOLD,
 };
 use crate::transport::handshake::{AuthenticatedPeer, HandshakeError};
 use crate::transport::link::{Connections, Link, ReadingEnds};
@@ -503,7 +503,7 @@ pub(crate) async fn accept_links(engine: Arc<Engine>, port: PeerPort) {
                 engine.admission.refused("any node", &reason);
                 // The usual cause is a lack of file descriptors. Other connections will close and
                 // free some. Until then, the next attempt would fail at once.
-                tokio::time::sleep(Duration::from_millis(100)).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };

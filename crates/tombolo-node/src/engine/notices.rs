@@ -22,7 +22,7 @@
 //! - Otherwise it is enough that this node or a linked node has the function. For example, a server
 //!   has no Rust resolvers, and leaves their conflicts to an application.
 //!
-//! The alarm is raised after the function has been absent for [`FUNCTION_GRACE_MS`]. It needs
+//! The alarm is raised after the function has been absent for [`FUNCTION_GRACE_MILLIS`]. It needs
 //! neither a conflict nor stable writes, so it also works while a node is down. It never makes the
 //! node unready, because the application that brings the function must be able to join.
 
@@ -35,17 +35,13 @@ use crate::membership;
 use crate::memory::cannot_merge;
 use crate::registry::RegistryHost;
 use crate::table::{FunctionState, RawTable};
+use crate::timeouts::FUNCTION_GRACE_MILLIS;
 use std::sync::Arc;
 use tombolo_core::{
     DownCause, Incarnation, MemoryShortfall, Node, NodeId, Notice, Policy, SyncReport,
     TableConfigMismatch, TableId,
 };
 use tombolo_status::ClockOffset;
-
-/// Milliseconds for which a table's conflict function may be absent before an alarm is raised. The
-/// source of a Lua function can arrive after its table, and an application opens its tables some
-/// time after it has started.
-const FUNCTION_GRACE_MS: u64 = 5_000;
 
 impl Engine {
     fn on_site_restarted(&self) {
@@ -335,7 +331,7 @@ fn warn_of_overruled(TableConfigMismatch { table, peer, ours, theirs }: TableCon
 }
 
 /// Records that a table's conflict function is missing. Raises the alarm once the function has been
-/// missing for [`FUNCTION_GRACE_MS`].
+/// missing for [`FUNCTION_GRACE_MILLIS`].
 fn note_absent(table: &RawTable) {
     let resolution_passes = table.resolution_passes();
     let now = monotonic();
@@ -343,7 +339,7 @@ fn note_absent(table: &RawTable) {
         FunctionState::Available => {
             resolution_passes.set_function_state(FunctionState::AwaitedSince(now))
         }
-        FunctionState::AwaitedSince(since) if now.since(since) >= FUNCTION_GRACE_MS => {
+        FunctionState::AwaitedSince(since) if now.since(since) >= FUNCTION_GRACE_MILLIS => {
             resolution_passes.set_function_state(FunctionState::Missing);
             let alarm = describe_missing_function(table.name(), &table.config().policy);
             tracing::error!(table = table.name(), "{alarm}");

@@ -50,6 +50,7 @@ use crate::registry::RegistryHost;
 use crate::table::acks::DeferredReply;
 use crate::table::forwarding::{Caller, SharedRequest, SingleRequest, UnsentRequest};
 use crate::table::{Execution, RawTable};
+use crate::timeouts::CANCELLATION_TIMEOUT_MILLIS;
 use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -65,9 +66,6 @@ use tombolo_core::{
     Request, RequestId, ServeResult, TableId,
 };
 use tombolo_data::{AtomicOp, Call, MemoryPressure, SharedCall};
-
-/// Milliseconds for which the cancellation of a request waits for a leader.
-const CANCELLATION_TIMEOUT_MS: u32 = 5_000;
 
 /// The term that all jobs have in the [`Sequencer`]. For strict tables, the sequencer uses terms to
 /// drop the jobs of an earlier leadership. Other tables need no terms, because each commit checks
@@ -97,7 +95,7 @@ impl Engine {
         let new_request = NewRequest {
             call,
             copies: Some(1),
-            timeout: CANCELLATION_TIMEOUT_MS,
+            timeout: CANCELLATION_TIMEOUT_MILLIS,
             after: table.acks().written(),
         };
         effects.extend(node.request(monotonic(), table.id(), new_request).1);

@@ -14,7 +14,7 @@ use crate::clock::{after_epoch, moment, now};
 use crate::error::StopReason;
 use crate::links::Links;
 use crate::node_machine::NodeMachine;
-use crate::timeouts::PEER_BAN_DURATION;
+use crate::timeouts::{PEER_BAN_DURATION, REFUSAL_LOG_WINDOW_MILLIS};
 use crate::transport::handshake::HandshakeConfig;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::btree_map::Entry;
@@ -37,11 +37,8 @@ const MAX_BANNED_NAMES: usize = 1_000;
 /// they time out, and most pairs of nodes dial each other.
 const MAX_CONCURRENT_DIALS: usize = 4;
 
-/// Milliseconds after which a repeated refusal is logged again.
-const LOG_WINDOW_MILLIS: u64 = 30_000;
-
-/// Maximum number of refusals that are logged within [`LOG_WINDOW_MILLIS`]. An attacker can claim
-/// another name on every connection, and must not be able to fill the disk with the log.
+/// Maximum number of refusals that are logged within [`REFUSAL_LOG_WINDOW_MILLIS`]. An attacker can
+/// claim another name on every connection, and must not be able to fill the disk with the log.
 const MAX_LOG_LINES: usize = 20;
 
 /// Number of refusals that are kept for the status.
@@ -378,7 +375,7 @@ impl RefusalLog {
             LogDecision::TooMany => tracing::warn!(
                 "{MAX_LOG_LINES} different connections were refused within {} s; for a while, \
                  further refusals appear only in the status, and not in the log",
-                LOG_WINDOW_MILLIS / 1000
+                REFUSAL_LOG_WINDOW_MILLIS / 1000
             ),
             LogDecision::Nothing => {}
         }
@@ -393,7 +390,7 @@ impl RecentRefusals {
         // last.
         let repeated = repeated.and_then(|index| self.refusals.remove(index));
         let (line, logged) = match repeated {
-            Some((_, logged)) if at.saturating_sub(logged) < LOG_WINDOW_MILLIS => {
+            Some((_, logged)) if at.saturating_sub(logged) < REFUSAL_LOG_WINDOW_MILLIS => {
                 (LogDecision::Nothing, logged)
             }
             _ => (self.line(at), at),
@@ -407,7 +404,7 @@ impl RecentRefusals {
 
     /// Decides if a new refusal gets a line in the log.
     fn line(&mut self, at: u64) -> LogDecision {
-        self.lines.retain(|logged| at.saturating_sub(*logged) < LOG_WINDOW_MILLIS);
+        self.lines.retain(|logged| at.saturating_sub(*logged) < REFUSAL_LOG_WINDOW_MILLIS);
         if self.lines.len() > MAX_LOG_LINES {
             return LogDecision::Nothing;
         }
@@ -442,7 +439,7 @@ mod tests {
         assert_eq!(recent.add(refusal(2_000, "other secret")), LogDecision::Nothing);
         assert_eq!(recent.add(refusal(2_000, "other cluster")), LogDecision::Refusal);
         assert_eq!(
-            recent.add(refusal(1_000 + LOG_WINDOW_MILLIS, "other secret")),
+            recent.add(refusal(1_000 + REFUSAL_LOG_WINDOW_MILLIS, "other secret")),
             LogDecision::Refusal
         );
         assert_eq!(recent.refusals.len(), 2);
@@ -459,6 +456,9 @@ mod tests {
         assert_eq!(lines[MAX_LOG_LINES], LogDecision::TooMany);
         assert!(lines[MAX_LOG_LINES + 1..].iter().all(|line| *line == LogDecision::Nothing));
         assert_eq!(recent.refusals.len(), MAX_REFUSALS);
-        assert_eq!(recent.add(refusal(1_000 + LOG_WINDOW_MILLIS, "later")), LogDecision::Refusal);
+        assert_eq!(
+            recent.add(refusal(1_000 + REFUSAL_LOG_WINDOW_MILLIS, "later")),
+            LogDecision::Refusal
+        );
     }
 }

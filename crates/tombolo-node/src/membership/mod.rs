@@ -28,6 +28,7 @@ use crate::links::Links;
 use crate::node_machine::NodeMachine;
 use crate::registry::{RegistryHost, TableRegistry};
 use crate::table::RawTable;
+use crate::timeouts::{FRESHNESS_WATCH_MILLIS, REPORT_DELAY_MILLIS, STALE_PONG_MILLIS};
 use crate::transport::handshake::{HandshakeConfig, NodeProfile};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
@@ -37,17 +38,6 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::Notify;
 use tombolo_core::{DownCause, Incarnation, Node, NodeId, PeerState};
 use tombolo_status::{DownReason, Freshness, NodeDown, NodeFreshness};
-
-/// Time for which the peers are pinged often after the application has asked how up to date this
-/// node's data is ([`Membership::watch_freshness`]).
-const FRESHNESS_WATCH_MILLIS: u64 = 10_000;
-
-/// A peer is pinged once its data on this node may be this many milliseconds old. That applies only
-/// if the application has ever asked how up to date the data is.
-const STALE_PONG_MILLIS: u64 = 1_000;
-
-/// The time within which a node tells its peers of a new write, by a report of its version vector.
-const REPORT_DELAY_MILLIS: u64 = 200;
 
 /// The number of events that [`DownHistory`] keeps.
 const MAX_DOWN_HISTORY: usize = 256;

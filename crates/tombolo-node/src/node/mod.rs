@@ -40,7 +40,7 @@ use crate::table::backend::TableBackend;
 use crate::table::take::is_putting_back;
 use crate::timeouts::{
     HANDOVER_TIMEOUT, HEALTH_POLL_INTERVAL, NODE_POLL_INTERVAL, REMOVAL_TIMEOUT,
-    SHUTDOWN_FLUSH_TIMEOUT,
+    SHUTDOWN_FLUSH_TIMEOUT, SHUTDOWN_POLL_INTERVAL,
 };
 use crate::transport::link::Link;
 use admin::Admin;
@@ -1064,7 +1064,7 @@ impl Node {
                 return true;
             }
             engine.mesh().flush();
-            timer::sleep(Duration::from_millis(5)).await;
+            timer::sleep(SHUTDOWN_POLL_INTERVAL).await;
         }
         false
     }

@@ -38,7 +38,10 @@ use crate::engine::Engine;
 use crate::error::StartError;
 use crate::table::RawTable;
 use crate::table::backend::TableBackend;
-use crate::timeouts::{DATA_DIR_LOCK_TIMEOUT, MAX_SNAPSHOT_INTERVAL, MIN_SNAPSHOT_INTERVAL};
+use crate::timeouts::{
+    DATA_DIR_LOCK_POLL_INTERVAL, DATA_DIR_LOCK_TIMEOUT, MAX_SNAPSHOT_INTERVAL,
+    MIN_SNAPSHOT_INTERVAL,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -559,7 +562,7 @@ fn lock(dir: &Path) -> io::Result<Box<dyn File>> {
         match file.try_lock() {
             Ok(()) => return Ok(file),
             Err(TryLockError::WouldBlock) if since.elapsed() < DATA_DIR_LOCK_TIMEOUT => {
-                task::sleep(Duration::from_millis(20));
+                task::sleep(DATA_DIR_LOCK_POLL_INTERVAL);
             }
             Err(TryLockError::WouldBlock) => {
                 return Err(io::Error::other(

@@ -34,6 +34,7 @@ use crate::memory::{cannot_merge, summary_suffix};
 use crate::persistence::snapshot::SnapshotManager;
 use crate::registry::RegistryHost;
 use crate::table::admin::conflict_log_status;
+use crate::timeouts::SLOW_REPLY_MILLIS;
 use crate::transport::link::Link;
 use crate::transport::security;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,9 +48,6 @@ use tombolo_status::{
     MissingMemory, NodeStatus, PathStatus, PeerTables, PendingMerge, PreviewStatus, ProgressStatus,
     Reachability, SiteStatus, Status, StrictStatus, TableStatus,
 };
-
-/// Response time in milliseconds at which a peer counts as slow.
-const SLOW_REPLY_MILLIS: u64 = 1_000;
 
 /// Builds the status, except for its risks. `missing` lists why the node is not ready, and
 /// `minority` says why it lacks a majority. `snapshots` is `None` without a data directory.

@@ -32,7 +32,9 @@ use super::state::{
 use super::timeline::TimeReport;
 use crate::leader::{Backend, Job, JobBatch, Sequencer};
 use crate::table::{Execution, RawTable};
-use crate::timeouts::{RESERVATION_TTL, STRICT_EXPIRY_INTERVAL, STRICT_TICK};
+use crate::timeouts::{
+    MAX_BARRIER_LAG_MILLIS, RESERVATION_TTL, STRICT_EXPIRY_INTERVAL, STRICT_TICK,
+};
 use crate::transport::writer::{FlowId, MIN_TURN};
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -45,11 +47,6 @@ use tombolo_io::{random, task};
 
 /// Once a log entry has reached this size in bytes, no further request is added to it.
 const MAX_ENTRY_BYTES: usize = 1 << 20;
-
-/// The milliseconds by which a table's logged time may be out of date when the leader answers only
-/// read barriers, provided that no key is due to expire. Without this tolerance, each barrier would
-/// need a log entry just to advance the time.
-const MAX_BARRIER_LAG_MS: u64 = 10;
 
 /// The maximum number of nodes that are no longer in the Raft group, but whose last member ids the
 /// catalog keeps.
@@ -415,7 +412,7 @@ impl Backend for Strict {
         assert_ne!(epoch, NO_EPOCH, "only a leader that has opened an epoch computes a batch");
         let time = self.next_time().max(table.now());
         let has_jobs = batch.has_jobs();
-        let is_recent = time.since(table.now()) < MAX_BARRIER_LAG_MS
+        let is_recent = time.since(table.now()) < MAX_BARRIER_LAG_MILLIS
             && !has_jobs
             && !table.has_expired_unlogged(time);
         let head = encode(&LogCommand::Batch { epoch, table: table.id().0 });

@@ -17,23 +17,12 @@
 //!
 //! All times here are in milliseconds. [`Timeline`] reads no clock itself.
 
+use crate::timeouts::{
+    CLOCK_RETURN_MILLIS, MAX_CLOCK_DIVERGENCE_MILLIS, MAX_TIME_REPORT_AGE_MILLIS,
+    MIN_CLOCK_TOLERANCE_MILLIS,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-
-/// The lower limit of [`Timeline::tolerance`].
-const MIN_TOLERANCE_MS: i64 = 1_000;
-
-/// The age that the leader assumes at most for a voter's [`TimeReport`]. The leader's time may be
-/// ahead of a report by this much without being wrong.
-const MAX_REPORT_AGE_MS: i64 = 1_000;
-
-/// After a jump of its clock, a node keeps its own offset for this long. If it has a leader, and
-/// the leader has not logged that offset by then, the node returns to the logged offset.
-const MAX_DIVERGENCE_MS: i64 = 10_000;
-
-/// The time that the nodes need to notice that all clocks have jumped back, and to log the new
-/// offset.
-const CLOCK_RETURN_MS: i64 = 2_500;
 
 /// Readings of a node's clocks, in milliseconds.
 #[derive(Clone, Copy)]
@@ -83,21 +72,22 @@ impl Timeline {
     /// `max_drift` is the number of milliseconds by which the clocks of nodes may differ.
     pub(super) fn new(max_drift: u64) -> Timeline {
         let tolerance = max_drift.min(u32::MAX.into()) as i64;
-        Timeline { tolerance: tolerance.max(MIN_TOLERANCE_MS), ..Timeline::default() }
+        Timeline { tolerance: tolerance.max(MIN_CLOCK_TOLERANCE_MILLIS), ..Timeline::default() }
     }
 
     /// Returns this node's time, given the logged `offset`.
     ///
     /// Normally that is the cluster time plus `offset`. In two cases the node ignores this sum, and
     /// lets its time advance with its monotonic clock:
-    /// - The sum has jumped. The node ignores it for up to [`MAX_DIVERGENCE_MS`].
+    /// - The sum has jumped. The node ignores it for up to [`MAX_CLOCK_DIVERGENCE_MILLIS`].
     /// - The sum is behind the time of the log's last entry. The node ignores it until it has
     ///   caught up.
     pub(super) fn read(&mut self, now: ClockReadings, offset: i64) -> TimeReport {
         let agreed = now.cluster + offset;
         let own = now.monotonic + self.ahead;
-        let is_over =
-            self.diverged_since.is_some_and(|since| now.monotonic - since >= MAX_DIVERGENCE_MS);
+        let is_over = self
+            .diverged_since
+            .is_some_and(|since| now.monotonic - since >= MAX_CLOCK_DIVERGENCE_MILLIS);
         let time = if agreed + self.tolerance < self.last_entry_time {
             own.max(self.last_entry_time)
         } else if (own - agreed).abs() <= self.tolerance || is_over {
@@ -128,8 +118,9 @@ impl Timeline {
         self.ahead = now.cluster + offset - now.monotonic;
     }
 
-    /// Lets this node keep its own offset for another [`MAX_DIVERGENCE_MS`], instead of returning
-    /// to the logged offset. Call this while there is no leader that could log this node's offset.
+    /// Lets this node keep its own offset for another [`MAX_CLOCK_DIVERGENCE_MILLIS`], instead of
+    /// returning to the logged offset. Call this while there is no leader that could log this
+    /// node's offset.
     pub(super) fn keep_own_offset(&mut self) {
         self.diverged_since = None;
     }
@@ -142,15 +133,18 @@ impl Timeline {
     /// Returns the latest time that the leader may put into a log entry: slightly more than a
     /// majority of the voters has reported.
     pub(super) fn limit(&self) -> i64 {
-        self.confirmed
-            .map_or(i64::MAX, |time| time.saturating_add(self.tolerance + MAX_REPORT_AGE_MS))
+        self.confirmed.map_or(i64::MAX, |time| {
+            time.saturating_add(self.tolerance + MAX_TIME_REPORT_AGE_MILLIS)
+        })
     }
 
     /// Returns true if the leader may use `time`: it is neither far ahead of a majority of the
     /// voters, nor far behind all other voters.
     pub(super) fn allows(&self, time: i64) -> bool {
         time <= self.limit()
-            && self.earliest.is_none_or(|it| it <= time + self.tolerance + MAX_REPORT_AGE_MS)
+            && self
+                .earliest
+                .is_none_or(|it| it <= time + self.tolerance + MAX_TIME_REPORT_AGE_MILLIS)
     }
 
     /// Returns true if the logged `offset` may be about to change, so that the leader should
@@ -159,7 +153,7 @@ impl Timeline {
     /// For example, all clocks jumped a day ahead, and the offset is minus one day. Now this
     /// machine's wall clock jumps back. The other clocks may have done the same, and the old offset
     /// would then shift a client's `EXPIREAT` by a day. The suspicion lasts for
-    /// [`CLOCK_RETURN_MS`].
+    /// [`CLOCK_RETURN_MILLIS`].
     pub(super) fn is_offset_suspect(
         &mut self,
         offset: i64,
@@ -170,7 +164,7 @@ impl Timeline {
         let has_moved =
             is_large && (wall() + offset - monotonic - self.ahead).abs() > self.tolerance;
         self.clock_moved_since = has_moved.then(|| self.clock_moved_since.unwrap_or(monotonic));
-        self.clock_moved_since.is_some_and(|since| monotonic - since < CLOCK_RETURN_MS)
+        self.clock_moved_since.is_some_and(|since| monotonic - since < CLOCK_RETURN_MILLIS)
     }
 
     /// Stores the latest report of the node `name`.
@@ -201,8 +195,8 @@ impl Timeline {
     /// Corrects this node's time if it is far ahead of or behind the times that the voters have
     /// reported. Call this after each report of a voter.
     ///
-    /// A time that is too far ahead is corrected only after [`MAX_REPORT_AGE_MS`], because a single
-    /// report may have been delayed.
+    /// A time that is too far ahead is corrected only after [`MAX_TIME_REPORT_AGE_MILLIS`], because
+    /// a single report may have been delayed.
     pub(super) fn yield_to_voters(&mut self, now: ClockReadings, offset: i64) {
         let own = now.monotonic + self.ahead;
         let is_beyond = own > self.limit();
@@ -214,7 +208,7 @@ impl Timeline {
         let confirmed = self.confirmed.filter(|time| is_beyond && *time > 0);
         self.refuted_since = confirmed.map(|_| self.refuted_since.unwrap_or(now.monotonic));
         if let Some((time, since)) = confirmed.zip(self.refuted_since)
-            && now.monotonic - since >= MAX_REPORT_AGE_MS
+            && now.monotonic - since >= MAX_TIME_REPORT_AGE_MILLIS
         {
             self.ahead = time - now.monotonic;
             self.refuted_since = None;
@@ -263,12 +257,12 @@ mod tests {
             leader.add_report("b", own);
             assert_eq!(leader.agreed_offset(own, 0, &others()), Some(-jump));
             assert_eq!(
-                leader.read(clocks(MAX_DIVERGENCE_MS * 2, jump), -jump).time,
-                START + MAX_DIVERGENCE_MS * 2
+                leader.read(clocks(MAX_CLOCK_DIVERGENCE_MILLIS * 2, jump), -jump).time,
+                START + MAX_CLOCK_DIVERGENCE_MILLIS * 2
             );
-            let back = leader.read(clocks(MAX_DIVERGENCE_MS * 3, 7), -jump);
+            let back = leader.read(clocks(MAX_CLOCK_DIVERGENCE_MILLIS * 3, 7), -jump);
             leader.add_report("c", back);
-            assert_eq!(back.time, START + MAX_DIVERGENCE_MS * 3);
+            assert_eq!(back.time, START + MAX_CLOCK_DIVERGENCE_MILLIS * 3);
             assert_eq!(leader.agreed_offset(back, -jump, &others()), Some(0));
         }
     }
@@ -280,7 +274,10 @@ mod tests {
             assert!(leader.read(clocks(DAY + passed, 0), 0).time > START + DAY - 1);
             leader.add_report("b", TimeReport { time: START + passed, offset: 0 });
             leader.update_limits(&others());
-            assert_eq!(leader.limit(), START + passed + MIN_TOLERANCE_MS + MAX_REPORT_AGE_MS);
+            assert_eq!(
+                leader.limit(),
+                START + passed + MIN_CLOCK_TOLERANCE_MILLIS + MAX_TIME_REPORT_AGE_MILLIS
+            );
             leader.yield_to_voters(clocks(DAY + passed, 0), 0);
         }
         assert_eq!(leader.read(clocks(DAY + 1_100, -DAY), 0).time, START + 1_100);
@@ -306,10 +303,10 @@ mod tests {
             leader.is_offset_suspect(-DAY, START + passed, || START + passed + jump)
         };
         assert!(!is_offset_suspect(0, DAY));
-        assert!(is_offset_suspect(100, 0) && is_offset_suspect(CLOCK_RETURN_MS, 0));
+        assert!(is_offset_suspect(100, 0) && is_offset_suspect(CLOCK_RETURN_MILLIS, 0));
         assert!(
-            !is_offset_suspect(100 + CLOCK_RETURN_MS, 0)
-                && !is_offset_suspect(MAX_DIVERGENCE_MS, 0)
+            !is_offset_suspect(100 + CLOCK_RETURN_MILLIS, 0)
+                && !is_offset_suspect(MAX_CLOCK_DIVERGENCE_MILLIS, 0)
         );
     }
 
@@ -332,14 +329,14 @@ mod tests {
     fn a_node_discards_an_offset_that_nobody_logs() {
         let mut node = Timeline::new(0);
         assert_eq!(node.read(clocks(0, DAY), 0).offset, -DAY);
-        assert_eq!(node.read(clocks(MAX_DIVERGENCE_MS, DAY), 0).offset, 0);
+        assert_eq!(node.read(clocks(MAX_CLOCK_DIVERGENCE_MILLIS, DAY), 0).offset, 0);
     }
 
     #[test]
     fn a_log_that_is_ahead_goes_on_at_full_speed() {
         let mut node = Timeline::new(0);
         node.note_entry(START + DAY);
-        for passed in [0, MAX_DIVERGENCE_MS, 5 * MAX_DIVERGENCE_MS] {
+        for passed in [0, MAX_CLOCK_DIVERGENCE_MILLIS, 5 * MAX_CLOCK_DIVERGENCE_MILLIS] {
             assert_eq!(node.read(clocks(passed, 0), 0).time, START + DAY + passed);
         }
     }

@@ -12,6 +12,7 @@
 //! instead, which may exceed the node's limit for a short time.
 
 use crate::memory::{Account, Loan, Memory};
+use crate::timeouts::MAX_MEMORY_WAIT_MILLIS;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,10 +21,6 @@ use std::time::Duration;
 use tombolo_data::{Meter, Supervisor};
 use tombolo_io::task;
 use tombolo_store::allocated_by_thread;
-
-/// If the memory budget for clients is exceeded, the node disconnects its largest clients. A
-/// transaction waits at most this many milliseconds for them to free their memory.
-const MAX_MEMORY_WAIT_MILLIS: usize = 200;
 
 /// The progress of a long request on the leader, such as a script. The thread that runs this *job*
 /// shares it with the task that checks whether the job hangs.

@@ -19,6 +19,7 @@
 //! time on which most nodes agree.
 
 use crate::scheduling::{LockContention, LongHeldMutex, LongSteps};
+use crate::timeouts::{PAUSE_OVERLAP_MILLIS, SHORT_PAUSE_MILLIS};
 use crate::transport::link::Link;
 use crate::transport::send_ops;
 use parking_lot::{Mutex, MutexGuard};
@@ -35,15 +36,6 @@ use tombolo_core::{
 use tombolo_data::{Keyspace, Outbox, TableRules};
 use tombolo_store::{ConcurrentStore, Reader};
 use tombolo_wire::OpsEncoder;
-
-/// `RawTable::publish_expiries` checks for expired keys every 50 ms. If its last check was at least
-/// this many milliseconds ago, the process was probably suspended.
-const SHORT_PAUSE_MILLIS: u64 = 150;
-
-/// Two mechanisms detect that the process was suspended: the node's watchdog notices long
-/// suspensions, and [`TableClock::is_expiry_check_late`] short ones. Their ranges overlap by this
-/// many milliseconds, so that no suspension is missed by both.
-const PAUSE_OVERLAP_MILLIS: u64 = 400;
 
 /// Everything that only the holder of a table's lock may touch.
 pub(crate) struct LockedState {

@@ -52,8 +52,8 @@ use crate::clock::{ClockOffset, monotonic};
 use crate::debug_as;
 use crate::error::WriteError;
 use crate::timeouts::{
-    EXPIRY_BARRIER_TIMEOUT, EXPIRY_CATCH_UP_POLL_INTERVAL, EXPIRY_POLL_INTERVAL, MAX_EXPIRY_SLEEP,
-    MAX_KEY_WATCH_BACKOFF, MIN_KEY_WATCH_BACKOFF,
+    DEADLINE_LATENESS_MILLIS, EXPIRY_BARRIER_TIMEOUT, EXPIRY_CATCH_UP_POLL_INTERVAL,
+    EXPIRY_POLL_INTERVAL, MAX_EXPIRY_SLEEP, MAX_KEY_WATCH_BACKOFF, MIN_KEY_WATCH_BACKOFF,
 };
 use futures_core::Stream;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -79,11 +79,6 @@ use tombolo_data::{
 };
 use tombolo_io::timer::{self, sleep};
 use tombolo_store::OwnedRecord;
-
-/// Each check for expired collections starts this many milliseconds before the time at which the
-/// previous check ended. Without that overlap, it would miss a collection that arrives from a peer
-/// just after its expiry time.
-const DEADLINE_LATENESS_MILLIS: u64 = 100;
 
 /// A new watch reads the table's current content in steps. One step visits at most this many
 /// records.

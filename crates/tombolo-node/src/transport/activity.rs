@@ -14,7 +14,7 @@
 //! [`Liveness`](tombolo_core::Liveness) decides whether the peer is unresponsive or down.
 
 use crate::clock::{millis, monotonic};
-use crate::timeouts::MAX_BUSY_TIME;
+use crate::timeouts::{MAX_BUSY_TIME, SLOW_REPLY_MEMORY_MILLIS};
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,9 +22,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tombolo_core::{LinkSample, LivenessTimeouts, Millis, TICK};
 use tombolo_io::timer::sleep_until;
-
-/// Time for which [`SlowestReply`] remembers a reply.
-const SLOW_REPLY_MEMORY_MILLIS: u64 = 60_000;
 
 /// The timestamps of one link, in milliseconds of the monotonic clock. They need no lock.
 ///

@@ -20,6 +20,9 @@
 //!
 //! Independently of the window, a [`Throttle`] enforces the operator's bandwidth limit for syncs.
 
+use crate::timeouts::{
+    BASELINE_EXPIRY, MAX_BURST_TIME, MIN_ALLOWED_DELAY, ROUND_TRIP_PER_STEP, THIN_PATH_DELAY,
+};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -33,10 +36,6 @@ const INITIAL_WINDOW: u64 = 128 * 1024;
 /// The smallest size of the window in bytes, for a very slow network path.
 const MIN_WINDOW: u64 = 16 * 1024;
 
-/// The time by which sync data may delay other messages on a slow network path. If half a round
-/// trip is longer, that is used instead.
-const THIN_PATH_DELAY: Duration = Duration::from_millis(50);
-
 /// A small window is divided into this many sync chunks. With fewer and larger chunks, the network
 /// path would often be idle.
 const PIECES_PER_WINDOW: u64 = 4;
@@ -48,23 +47,6 @@ const SMALL_RESPONSE_RESERVE: u64 = INITIAL_WINDOW;
 /// Largest size of the window, in bytes.
 const MAX_WINDOW: u64 = 8 * 1024 * 1024;
 
-/// A sync chunk counts as having waited in a queue if it takes this much longer than the fastest
-/// recent chunk. If a quarter of the round trip is longer, that is used instead, because the delay
-/// of a long path varies more.
-const MIN_ALLOWED_DELAY: Duration = Duration::from_millis(2);
-
-/// The age after which the *baseline*, the delay of the fastest recent chunk, is measured anew,
-/// because the path may have become slower. That happens only while the window is at most
-/// [`INITIAL_WINDOW`]. A larger window causes a queue itself, whose delay would become part of the
-/// baseline, and so allow an ever longer queue.
-const BASELINE_EXPIRY: Duration = Duration::from_secs(10);
-
-/// Makes the window grow faster on a path with a long round trip.
-///
-/// Normally a chunk that was not delayed grows the window by one *step*, which is half the chunk's
-/// size. If the chunk was about as fast as the fastest ever, the window takes one step for each
-/// `ROUND_TRIP_PER_STEP` of the round trip, up to [`MAX_GROWTH_STEPS`].
-const ROUND_TRIP_PER_STEP: Duration = Duration::from_millis(10);
 const MAX_GROWTH_STEPS: u32 = 6;
 
 /// Returns the *weight* of a sync message of `length` bytes: the bytes that it occupies in the flow
@@ -254,9 +236,6 @@ impl WindowState {
             if took > target { fitting.min(self.window) } else { fitting.max(self.window) };
     }
 }
-
-/// Time for which a [`Throttle`] saves up unused bandwidth.
-const MAX_BURST_TIME: Duration = Duration::from_millis(100);
 
 /// A token bucket that limits the syncs to all peers together to `rate` bytes a second.
 pub(crate) struct Throttle {

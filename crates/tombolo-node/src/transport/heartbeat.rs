@@ -37,7 +37,7 @@
 use super::Mesh;
 use super::link::Link;
 use crate::clock::{millis, monotonic};
-use crate::timeouts::{MAX_BUSY_TIME, STALL_PING_INTERVAL};
+use crate::timeouts::{INPUT_DRAIN_MILLIS, MAX_BUSY_TIME, STALL_PING_INTERVAL};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -49,10 +49,6 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tombolo_core::{Incarnation, LivenessTimeouts, Millis};
 use tombolo_io::task;
-
-/// Time that a server needs to read all its client connections after the node has caught up. A
-/// request that is read within this time may have been sent during the pause.
-const INPUT_DRAIN_MILLIS: u64 = 250;
 
 /// The handle of the heartbeat thread. Dropping the handle ends the thread.
 pub(crate) struct HeartbeatThread {

@@ -34,6 +34,7 @@ use super::handshake::OutdatedSettings;
 use super::security::{Connection, Opener};
 use super::writer::{ConnectionWriter, FlowId, FlushResult, Packet};
 use crate::clock::{millis, monotonic, monotonic_micros};
+use crate::timeouts::LATE_PONG_MILLIS;
 use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -59,9 +60,6 @@ const TOPICS_FLUSH_THRESHOLD: u64 = 64 * 1024;
 
 /// Bytes in the data queue below which a new message would not be delayed noticeably.
 const IDLE_BACKLOG: u64 = 1024;
-
-/// Age of an unanswered ping from which the data connection may be stuck.
-const LATE_PONG_MILLIS: u64 = 500;
 
 /// Initial buffer size in bytes for a request to the leader, or its reply. Most of them fit.
 const MESSAGE_CAPACITY: usize = 256;

@@ -47,7 +47,7 @@ pub(crate) mod link;
 pub(crate) mod security;
 pub(crate) mod writer;
 
-use crate::timeouts::{LINGER_INTERVAL, MAX_BACKPRESSURE_DELAY};
+use crate::timeouts::{LINGER_INTERVAL, MAX_BACKPRESSURE_DELAY, MIN_KEEPALIVE_INTERVAL};
 use activity::GracePeriod;
 use arc_swap::ArcSwap;
 use delegation::Delegation;
@@ -440,7 +440,7 @@ impl Drop for FlushClaim<'_> {
 pub(crate) fn tune(stream: &Stream, dead_after: Duration) {
     // Start the keepalive probes two intervals before the timeout. Otherwise a single lost probe
     // would end the connection.
-    let every = (dead_after / 5).max(Duration::from_secs(1));
+    let every = (dead_after / 5).max(MIN_KEEPALIVE_INTERVAL);
     let after = dead_after.saturating_sub(2 * every).max(every);
     // Nine probes is the default of Linux. The number matters only while the TCP timeout is
     // switched off (see `Link::adjust_tcp_timeout`).

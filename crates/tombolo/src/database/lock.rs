@@ -9,6 +9,7 @@
 
 use super::key::KeyHandle;
 use crate::lease::LeaseTerm;
+use crate::timeouts::ACQUIRE_BACKOFF;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -16,9 +17,6 @@ use tombolo_data::{AtomicOp, AtomicResult, Edit, Expect, Expiry, Order};
 use tombolo_io::timer::sleep;
 use tombolo_node::{Ack, WriteError, debug_as};
 use tracing::Instrument;
-
-/// First and longest delay between two attempts to acquire a lock. The delay doubles each time.
-const ACQUIRE_BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
 
 /// A distributed lock that expires if its holder stops renewing it, from
 /// [`Database::lock`](crate::Database::lock).
