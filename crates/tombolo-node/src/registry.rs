@@ -159,7 +159,7 @@ impl TableRegistry {
     }
 
     /// Returns the tables with these ids, without those that do not exist.
-    pub(crate) fn with_ids(&self, ids: &[TableId]) -> Vec<RawTable> {
+    fn with_ids(&self, ids: &[TableId]) -> Vec<RawTable> {
         let tables = self.index.by_id.pin();
         ids.iter().filter_map(|id| tables.get(id).cloned()).collect()
     }

@@ -521,7 +521,7 @@ pub(super) struct TableRestore {
     /// The backup's policy `lua(NAME@DIGEST)`, if the table's own policy is `lua(NAME)` without a
     /// digest. The table gets this policy at the end of the restore, if the Lua source is
     /// available.
-    pub(super) completed_policy: Option<Policy>,
+    completed_policy: Option<Policy>,
     /// `None` in a dry run, if a restore would create the table.
     pub(super) table: Option<RawTable>,
     dry_run: bool,
@@ -575,7 +575,7 @@ impl TableRestore {
 
     /// Returns the bytes that are buffered for a key whose last part has not been read from the
     /// backup yet.
-    pub(super) fn partial_key_bytes(&self) -> usize {
+    fn partial_key_bytes(&self) -> usize {
         self.open.as_ref().map_or(0, |open| open.bytes)
     }
 
@@ -662,7 +662,7 @@ impl TableRestore {
 
     /// Keeps [`TableRestore::delete_others`] from deleting those of `keys` that belong to this
     /// table.
-    pub(super) fn protect_keys(&mut self, keys: &[(String, Vec<u8>)]) {
+    fn protect_keys(&mut self, keys: &[(String, Vec<u8>)]) {
         let Some(saved) = &mut self.saved else { return };
         let own = keys.iter().filter(|(table, _)| *table == self.report.name);
         saved.extend(own.map(|(_, key)| xxh3_128(key)));
@@ -670,7 +670,7 @@ impl TableRestore {
 
     /// In a restore with the option `exact`, deletes the table's keys that the backup lacks.
     /// Otherwise does nothing.
-    pub(super) async fn delete_others(&mut self) -> Result<(), RestoreError> {
+    async fn delete_others(&mut self) -> Result<(), RestoreError> {
         let (Some(table), Some(mut known)) = (self.table.clone(), self.saved.take()) else {
             return Ok(());
         };
@@ -723,7 +723,7 @@ impl TableRestore {
     }
 
     /// The error for a key that is larger than the node's memory.
-    pub(super) fn too_large(&self) -> RestoreError {
+    fn too_large(&self) -> RestoreError {
         self.failure(WriteError::MemoryFull)
     }
 

@@ -243,7 +243,7 @@ impl CallbackRunner {
     }
 
     /// Returns the number of running calls of a function.
-    pub(crate) fn running_calls(&self, what: &str, table: Option<&str>) -> usize {
+    fn running_calls(&self, what: &str, table: Option<&str>) -> usize {
         self.running.lock().1.values().filter(|task| task.is(what, table)).count()
     }
 

@@ -75,10 +75,10 @@ const TOO_SLOW: &str = "the table changes much faster than the disk can write it
 const SITES_FILE: &str = "sites";
 
 /// File name ending of snapshots.
-pub(super) const ENDING: &str = ".snapshot";
+const ENDING: &str = ".snapshot";
 
 /// File name ending of snapshots that are being written.
-pub(super) const TEMP_ENDING: &str = ".snapshot.tmp";
+const TEMP_ENDING: &str = ".snapshot.tmp";
 
 /// Owns the snapshot files in a node's data directory.
 pub(crate) struct SnapshotManager {
@@ -692,7 +692,7 @@ impl SnapshotError {
 
 /// Returns the path of a table's snapshot. The file name has up to 40 characters of the table's
 /// name, with `_` for any that a file system might refuse. The table's id keeps the paths distinct.
-pub(super) fn path_of(dir: &Path, table: &str) -> PathBuf {
+fn path_of(dir: &Path, table: &str) -> PathBuf {
     let plain = |c: char| if c.is_ascii_alphanumeric() || "-_".contains(c) { c } else { '_' };
     let mut name: String = table.chars().take(40).map(plain).collect();
     // Writing to a string cannot fail.
@@ -801,7 +801,7 @@ pub(super) fn check(path: &Path, clusters: &[String]) -> Result<CheckedSnapshot,
 
 /// Passes every message of a file to `visit`, and returns the header. Fails if the file belongs to
 /// none of `clusters`. An error may follow after any message, for example if the file is truncated.
-pub(super) fn for_each_message(
+fn for_each_message(
     path: &Path,
     clusters: &[String],
     visit: &mut dyn FnMut(Message) -> Result<(), SnapshotError>,

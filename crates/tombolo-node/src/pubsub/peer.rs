@@ -70,7 +70,7 @@ use tombolo_io::timer;
 use tombolo_wire::Subscribers;
 
 /// Bytes of items that may be sent but unacknowledged. This also bounds what a relay has to buffer.
-pub(super) const WINDOW: usize = 4 << 20;
+const WINDOW: usize = 4 << 20;
 
 /// Maximum bytes of early copies (duplicates of subscriptions, pings and pongs that bypass the
 /// backlog of messages) in the queue of a control connection. The limit keeps a flood of
@@ -568,7 +568,7 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub(super) fn starting_at(first: u64) -> Outbox {
+    fn starting_at(first: u64) -> Outbox {
         Outbox { first, ..Outbox::default() }
     }
 
@@ -589,7 +589,7 @@ impl Outbox {
         self.message_bytes
     }
 
-    pub(super) fn other_bytes(&self) -> usize {
+    fn other_bytes(&self) -> usize {
         self.other_bytes
     }
 
@@ -611,7 +611,7 @@ impl Outbox {
 
     /// Queues a gap, which tells the receiver that the subscribers of a subscription miss a
     /// message.
-    pub(super) fn push_gap(&mut self, (pattern, name): Subscription) {
+    fn push_gap(&mut self, (pattern, name): Subscription) {
         if self.gaps.insert((pattern, name.clone())) {
             self.push(ItemKind::Gap { pattern }, name);
         }
@@ -838,7 +838,7 @@ pub(super) struct ControlOrder {
 }
 
 impl ControlOrder {
-    pub(super) fn starting_at(number: u64) -> ControlOrder {
+    fn starting_at(number: u64) -> ControlOrder {
         ControlOrder { applied: Mutex::new(number) }
     }
 

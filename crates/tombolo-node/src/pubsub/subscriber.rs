@@ -388,7 +388,7 @@ impl Inbox {
     }
 
     /// Resolves when the subscriber is cut off.
-    pub(super) fn poll_cut_off(&self, context: &Context<'_>) -> Poll<()> {
+    fn poll_cut_off(&self, context: &Context<'_>) -> Poll<()> {
         let mut waiting = self.state.lock();
         if waiting.cut_off {
             return Poll::Ready(());

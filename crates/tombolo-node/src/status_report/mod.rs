@@ -652,7 +652,7 @@ pub(crate) fn cluster_state(
 }
 
 /// Returns a suffix for the summary line if the conflict function of some table is missing.
-pub(crate) fn missing_functions_suffix(tables: &[TableStatus]) -> String {
+fn missing_functions_suffix(tables: &[TableStatus]) -> String {
     let mut lacking = tables.iter().filter(|table| table.missing_function.is_some());
     let Some(TableStatus { name, .. }) = lacking.next() else { return String::new() };
     match lacking.count() {
@@ -662,7 +662,7 @@ pub(crate) fn missing_functions_suffix(tables: &[TableStatus]) -> String {
 }
 
 /// Returns the end of the summary line: the faults of the strict tables, if they have any.
-pub(crate) fn strict_suffix(group: Option<&StrictStatus>) -> &'static str {
+fn strict_suffix(group: Option<&StrictStatus>) -> &'static str {
     match group.map(|group| (group.unavailable.is_some(), !group.alarms.is_empty())) {
         None | Some((false, false)) => "",
         Some((true, false)) => "; strict tables are unavailable on this node",

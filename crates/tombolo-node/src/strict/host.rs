@@ -155,7 +155,7 @@ impl Strict {
     ///
     /// Even empty lists are useful. They tell the peer that a group exists, and the peer then
     /// assigns no database number until it has caught up with the log.
-    pub(super) fn send_hints(&self, link: &Link) {
+    fn send_hints(&self, link: &Link) {
         let is_bound = self.group().is_bound();
         let names = self.visible_names();
         let visible = self.visible().borrow();
@@ -199,7 +199,7 @@ impl Strict {
 
     /// Makes `epoch` the current leader epoch of this node. All requests that still wait were sent
     /// in the previous epoch, and their callers get `reply`.
-    pub(super) fn begin_epoch(&self, epoch: LeaderEpoch, reply: &Reply) {
+    fn begin_epoch(&self, epoch: LeaderEpoch, reply: &Reply) {
         self.epochs().begin(epoch, || self.requests().callers().reply_to_all(reply, 0));
     }
 
@@ -255,11 +255,7 @@ impl Strict {
     /// Replaces the list of strict tables, for example from a Raft snapshot. Each of `tables` is an
     /// encoded [`LoggedTable`]. A table that this node already has keeps its records. Returns the
     /// tables in the order of `tables`.
-    pub(super) fn replace_catalog(
-        &self,
-        data: CatalogData,
-        tables: &[&[u8]],
-    ) -> io::Result<Vec<RawTable>> {
+    fn replace_catalog(&self, data: CatalogData, tables: &[&[u8]]) -> io::Result<Vec<RawTable>> {
         let node = self.engine().machine().lock();
         let mut catalog = Catalog { data, ..Catalog::default() };
         let mut opened = Vec::new();
@@ -272,7 +268,7 @@ impl Strict {
         Ok(opened)
     }
 
-    pub(super) fn publish_if_current(&self) {
+    fn publish_if_current(&self) {
         let mut node = self.engine().machine().lock();
         if self.is_current() {
             self.publish(&mut node);
@@ -318,7 +314,7 @@ impl Strict {
 
     /// Handles a peer's *hints*: the names and database numbers of the strict tables that the peer
     /// knows. Until this node has caught up with the log, it gives them to no other table.
-    pub(super) fn receive_hints(&self, names: Vec<String>, numbers: Vec<u8>) {
+    fn receive_hints(&self, names: Vec<String>, numbers: Vec<u8>) {
         let mut node = self.engine().machine().lock();
         if !self.is_current() {
             if self.visible().add_peer_hints(names, numbers) {
@@ -341,7 +337,7 @@ impl Strict {
         self.engine().reserve_strict_names(node, names);
     }
 
-    pub(super) fn visible_names(&self) -> BTreeSet<String> {
+    fn visible_names(&self) -> BTreeSet<String> {
         let visible = self.visible().borrow();
         let tables = visible.catalog().into_iter().flat_map(|catalog| catalog.tables.values());
         tables.map(|table| table.name().to_owned()).collect()
@@ -380,7 +376,7 @@ impl Strict {
     }
 
     /// Replaces the state by a Raft snapshot, or by the empty state if `snapshot` is `None`.
-    pub(super) fn install(&self, snapshot: Option<&mut dyn Read>) -> io::Result<()> {
+    fn install(&self, snapshot: Option<&mut dyn Read>) -> io::Result<()> {
         // Send no request until the new state is complete. The waiting callers cannot learn their
         // results, because the snapshot skips the entries that have their replies.
         self.begin_epoch(LeaderEpoch::default(), &Reply::Uncertain);

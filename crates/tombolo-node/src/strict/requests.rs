@@ -116,7 +116,7 @@ impl Strict {
     }
 
     /// Does the same as [`Strict::request`]. Without a table, the call is a change of the catalog.
-    pub(super) async fn send_and_wait(
+    async fn send_and_wait(
         self: &Arc<Self>,
         table: Option<&RawTable>,
         call: Option<Arc<[u8]>>,

@@ -169,7 +169,7 @@ impl RawTable {
     }
 
     /// Returns true if every node is known to have the write (rule "Stability").
-    pub(crate) fn is_stable(&self, receipt: Receipt) -> bool {
+    fn is_stable(&self, receipt: Receipt) -> bool {
         self.state.locked.lock().table().stable(receipt.origin) >= receipt.seq
     }
 
@@ -179,7 +179,7 @@ impl RawTable {
     /// One acknowledgement can wake many writers, which all call this. Only the first takes the
     /// table's lock, and it caches the names for the others.
     #[inline]
-    pub(crate) fn just_acked_by(&self, receipt: Receipt) -> Arc<[String]> {
+    fn just_acked_by(&self, receipt: Receipt) -> Arc<[String]> {
         if receipt.origin != self.me() {
             return self.acked_by(receipt);
         }
@@ -208,7 +208,7 @@ impl RawTable {
     }
 
     /// Returns true if every linked peer that [`Ack::All`] waits for is known to have the write.
-    pub(crate) fn all_have(&self, receipt: Receipt) -> bool {
+    fn all_have(&self, receipt: Receipt) -> bool {
         let locked = self.state.locked.lock();
         let table = locked.table();
         let peers = table.attached_peers().map(|(peer, _)| peer);

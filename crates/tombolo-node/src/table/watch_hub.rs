@@ -387,7 +387,7 @@ fn ends_after(to: Option<&[u8]>, key: &[u8]) -> bool {
 
 /// An interval tree, which finds all key ranges (*spans*) that contain a key. The cost of a search
 /// grows with the logarithm of the number of spans, and with the number of results.
-pub(crate) struct IntervalTree<T> {
+struct IntervalTree<T> {
     /// The spans, sorted by their first key. They form an implicit binary tree: the middle span of
     /// any subtree is its root.
     spans: Vec<(KeyRange, T)>,
@@ -405,7 +405,7 @@ impl<T> Default for IntervalTree<T> {
 }
 
 impl<T> IntervalTree<T> {
-    pub(crate) fn insert(&mut self, span: KeyRange, value: T) {
+    fn insert(&mut self, span: KeyRange, value: T) {
         let at = self.spans.partition_point(|(other, _)| other.from <= span.from);
         self.spans.insert(at, (span, value));
         // Defer the rebuild to the next search, so that many new watchers cause only one rebuild.
@@ -413,7 +413,7 @@ impl<T> IntervalTree<T> {
     }
 
     /// Removes the entry of `span` for which `matches` returns true.
-    pub(crate) fn remove(&mut self, span: &KeyRange, matches: impl Fn(&T) -> bool) {
+    fn remove(&mut self, span: &KeyRange, matches: impl Fn(&T) -> bool) {
         let first = self.spans.partition_point(|(other, _)| other.from < span.from);
         let mut alike = self.spans[first..].iter().take_while(|(other, _)| other.from == span.from);
         if let Some(at) = alike.position(|(_, value)| matches(value)) {
@@ -422,13 +422,13 @@ impl<T> IntervalTree<T> {
         }
     }
 
-    pub(crate) fn all(&self) -> impl Iterator<Item = &T> {
+    fn all(&self) -> impl Iterator<Item = &T> {
         self.spans.iter().map(|(_, value)| value)
     }
 
     /// Calls `visit` for every entry whose key range contains `key`. If `key` is the stored key of
     /// an element, the key of its collection is looked up.
-    pub(crate) fn find(&mut self, key: &[u8], visit: &mut impl FnMut(&T)) {
+    fn find(&mut self, key: &[u8], visit: &mut impl FnMut(&T)) {
         if self.stale {
             self.last = vec![0; self.spans.len()];
             self.build(0, self.spans.len());

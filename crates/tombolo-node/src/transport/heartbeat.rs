@@ -233,7 +233,7 @@ impl Pauses {
 
     /// Records that the process is running. If the next call comes more than `longest` later, the
     /// process counts as having been paused.
-    pub(super) fn note_alive(&self, now: Millis, longest: Duration) {
+    fn note_alive(&self, now: Millis, longest: Duration) {
         let mut state = self.state.lock();
         if state.has_ended {
             return;

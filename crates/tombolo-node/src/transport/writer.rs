@@ -85,11 +85,11 @@ const SEALED_AT_ONCE: usize = 4 * MAX_CLEAR;
 /// Bytes of ops that may wait for a peer in all tables together, plus [`SendQueue::allowance`].
 /// Beyond this limit, the ops of the table with the longest backlog are dropped. A sync repairs the
 /// loss (rule "Slow peers").
-pub(super) const OPS_LIMIT: usize = 8 * 1024 * 1024;
+const OPS_LIMIT: usize = 8 * 1024 * 1024;
 
 /// Limit on the waiting bytes that cannot be dropped. Exceeding it fails the connection. A healthy
 /// peer stays far below this limit.
-pub(super) const UNDROPPABLE_LIMIT: usize = 128 * 1024 * 1024;
+const UNDROPPABLE_LIMIT: usize = 128 * 1024 * 1024;
 
 /// The bytes that a flow may always send when its turn comes, before the next flow is served. A
 /// packet up to this size is never cut into fragments.
@@ -676,7 +676,7 @@ impl FlowSchedule {
 
 /// Everything that waits for one connection.
 #[derive(Default)]
-pub(super) struct SendQueue {
+struct SendQueue {
     messages: PacketBuffer,
     /// Invariant: each flow has bytes or has overflowed, and is listed exactly once in `turns`.
     flows: BTreeMap<FlowId, Flow>,
@@ -709,11 +709,7 @@ pub(super) struct SendQueue {
 impl SendQueue {
     /// Queues a packet that must not be dropped. It waits in `flow`, or with `None` leaves ahead of
     /// all flows. Returns the length of its frame, or `None` if [`UNDROPPABLE_LIMIT`] is exceeded.
-    pub(super) fn push(
-        &mut self,
-        flow: Option<FlowId>,
-        encode: impl FnOnce(&mut Vec<u8>),
-    ) -> Option<usize> {
+    fn push(&mut self, flow: Option<FlowId>, encode: impl FnOnce(&mut Vec<u8>)) -> Option<usize> {
         debug_assert!(!matches!(flow, Some(FlowId::Ops(_))), "ops go through `push_ops`");
         if self.exceeds_undroppable(UNDROPPABLE_LIMIT + self.allowance()) {
             return None;
@@ -735,7 +731,7 @@ impl SendQueue {
     }
 
     /// Queues a packet with the ops of `count` records of a table, or with a request or a reply.
-    pub(super) fn push_ops(&mut self, table: TableId, packet: &Packet<'_>, count: u64) {
+    fn push_ops(&mut self, table: TableId, packet: &Packet<'_>, count: u64) {
         self.ops_stats.queued += count;
         let flow = self.open_flow(FlowId::Ops(table));
         // Earlier ops of this table were dropped, so drop these too. The peer has to sync anyway,
@@ -756,7 +752,7 @@ impl SendQueue {
     }
 
     /// Queues a pong behind all waiting ops. `sent` is the time that the ping carried.
-    pub(super) fn push_pong(&mut self, sent: u64) {
+    fn push_pong(&mut self, sent: u64) {
         if self.unannounced_gaps > 0 {
             return;
         }
@@ -811,7 +807,7 @@ impl SendQueue {
     /// Moves the next bytes to send to `out`: all packets that belong to no flow, and about
     /// `budget` bytes of the flows. If nothing is moved, the queue [is empty](SendQueue::is_empty)
     /// afterwards.
-    pub(super) fn fill(&mut self, out: &mut PacketBuffer, budget: usize) {
+    fn fill(&mut self, out: &mut PacketBuffer, budget: usize) {
         out.append(&mut self.messages);
         let mut left = budget;
         while left > 0
@@ -895,25 +891,25 @@ impl SendQueue {
     }
 
     /// Returns true if [`SendQueue::take_resumed`] would return a table.
-    pub(super) fn has_resumed(&self) -> bool {
+    fn has_resumed(&self) -> bool {
         !self.resumed.is_empty()
     }
 
     /// Returns the tables whose ops were dropped because the queue was full, and whose ops are now
     /// queued again. The caller must tell the peer of each table's gap, and then call
     /// [`SendQueue::note_announced`].
-    pub(super) fn take_resumed(&mut self) -> Vec<TableId> {
+    fn take_resumed(&mut self) -> Vec<TableId> {
         mem::take(&mut self.resumed)
     }
 
     /// Records that the peer was told of this number of `gaps`, which dropped ops have left. Pongs
     /// are sent again once the peer knows of all gaps.
-    pub(super) fn note_announced(&mut self, gaps: usize) {
+    fn note_announced(&mut self, gaps: usize) {
         self.unannounced_gaps -= gaps;
     }
 
     /// Frees the large buffers of an empty queue.
-    pub(super) fn shrink(&mut self) {
+    fn shrink(&mut self) {
         debug_assert!(self.is_empty());
         self.messages.shrink();
         self.spare_buffers.truncate(MAX_LARGE_SPARE_BUFFERS);
@@ -925,40 +921,40 @@ impl SendQueue {
 /// Sizes and statistics.
 impl SendQueue {
     /// Returns the number of bytes that wait.
-    pub(super) fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.messages.len() + self.flow_bytes
     }
 
     /// Returns true if [`SendQueue::fill`] has nothing to do.
-    pub(super) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.messages.is_empty() && self.flows.is_empty()
     }
 
     /// Returns true if more than `limit` of the waiting bytes are not ops, and so cannot be
     /// dropped. A half-sent packet of ops cannot be dropped either, but is not counted, because
     /// each table has at most one.
-    pub(super) fn exceeds_undroppable(&self, limit: usize) -> bool {
+    fn exceeds_undroppable(&self, limit: usize) -> bool {
         let bytes = self.len() - self.droppable_bytes;
         let of_ops = || self.flows.iter().filter(|(id, _)| matches!(id, FlowId::Ops(_)));
         bytes > limit && bytes - of_ops().map(|(_, flow)| flow.rest.len()).sum::<usize>() > limit
     }
 
     /// Returns the number of bytes that wait in one flow.
-    pub(super) fn backlog(&self, id: FlowId) -> usize {
+    fn backlog(&self, id: FlowId) -> usize {
         self.flows.get(&id).map_or(0, Flow::len)
     }
 
     /// Returns each flow with the number of bytes that wait in it.
-    pub(super) fn backlogs(&self) -> impl Iterator<Item = (FlowId, usize)> {
+    fn backlogs(&self) -> impl Iterator<Item = (FlowId, usize)> {
         self.flows.iter().map(|(id, flow)| (*id, flow.len()))
     }
 
     /// Returns true if at least an average share of the waiting ops belongs to `table`.
-    pub(super) fn is_heavy_user(&self, table: TableId) -> bool {
+    fn is_heavy_user(&self, table: TableId) -> bool {
         self.backlog(FlowId::Ops(table)) * self.flows.len() >= self.droppable_bytes.max(1)
     }
 
-    pub(super) fn ops_stats(&self) -> OpsStats {
+    fn ops_stats(&self) -> OpsStats {
         self.ops_stats
     }
 }
@@ -993,7 +989,7 @@ impl Packet<'_> {
 /// A queue of bytes, which copies small packets into `tail`, and keeps large ones by reference in
 /// `parts`. Its content is `parts`, followed by `tail`.
 #[derive(Default)]
-pub(super) struct PacketBuffer {
+struct PacketBuffer {
     parts: VecDeque<Bytes>,
     /// Total length of `parts`.
     in_parts: usize,
@@ -1005,11 +1001,11 @@ pub(super) struct PacketBuffer {
 }
 
 impl PacketBuffer {
-    pub(super) fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.in_parts + self.tail.len() - self.consumed
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
@@ -1083,12 +1079,12 @@ impl PacketBuffer {
     }
 
     /// Returns the first contiguous bytes. The slice is empty only if the queue is.
-    pub(super) fn front(&self) -> &[u8] {
+    fn front(&self) -> &[u8] {
         self.parts.front().map_or(&self.tail[self.consumed..], |part| part)
     }
 
     /// Removes `count` bytes of those that [`PacketBuffer::front`] returned.
-    pub(super) fn consume(&mut self, count: usize) {
+    fn consume(&mut self, count: usize) {
         if let Some(part) = self.parts.front_mut() {
             self.in_parts -= count;
             bytes::Buf::advance(part, count);
@@ -1104,7 +1100,7 @@ impl PacketBuffer {
     }
 
     /// Frees the buffers of an empty queue, unless they are small.
-    pub(super) fn shrink(&mut self) {
+    fn shrink(&mut self) {
         let capacity = self.tail.capacity() + self.parts.capacity() * size_of::<Bytes>();
         if self.is_empty() && capacity > SMALL_CAPACITY {
             *self = PacketBuffer::default();

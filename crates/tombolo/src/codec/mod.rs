@@ -36,8 +36,8 @@ use tombolo_node::encoding::plain::{Form, form};
 
 /// Initial capacity for an encoded key and an encoded value, in bytes. Longer ones cost further
 /// allocations.
-pub(crate) const KEY_CAPACITY: usize = 32;
-pub(crate) const VALUE_CAPACITY: usize = 128;
+const KEY_CAPACITY: usize = 32;
+const VALUE_CAPACITY: usize = 128;
 
 /// Largest capacity that is reserved in advance, in bytes. The reservation is an estimate from the
 /// size of the first record.
@@ -81,7 +81,7 @@ impl Codec {
         Codec { table: table.into(), kind, is_plain: false }
     }
 
-    pub(crate) fn with_encoding(self, encoding: Encoding) -> Codec {
+    fn with_encoding(self, encoding: Encoding) -> Codec {
         Codec { is_plain: encoding == Encoding::Bytes, ..self }
     }
 
@@ -159,7 +159,7 @@ impl Codec {
     }
 
     /// Appends the bytes of a key to `out`.
-    pub(crate) fn add_key<K, Q>(&self, out: Vec<u8>, key: &Q) -> Result<Vec<u8>, EncodeError>
+    fn add_key<K, Q>(&self, out: Vec<u8>, key: &Q) -> Result<Vec<u8>, EncodeError>
     where
         K: Serialize + DeserializeOwned + EncodesAs<Q>,
         Q: Serialize + ?Sized,
@@ -172,11 +172,7 @@ impl Codec {
     }
 
     /// Appends the bytes of a value to `out`.
-    pub(crate) fn add_value<V, W>(
-        &self,
-        mut out: Vec<u8>,
-        value: &W,
-    ) -> Result<Vec<u8>, EncodeError>
+    fn add_value<V, W>(&self, mut out: Vec<u8>, value: &W) -> Result<Vec<u8>, EncodeError>
     where
         V: DeserializeOwned + EncodesAs<W>,
         W: Serialize + ?Sized,
@@ -378,7 +374,7 @@ impl PackedRecords {
     }
 
     /// Packs one key without a value, for a removal.
-    pub(crate) fn push_key<K, Q>(&mut self, codec: &Codec, key: &Q) -> Result<(), EncodeError>
+    fn push_key<K, Q>(&mut self, codec: &Codec, key: &Q) -> Result<(), EncodeError>
     where
         K: DeserializeOwned,
         Q: Serialize + ?Sized,
