@@ -1,7 +1,7 @@
 //! A table's dealings with its peers.
 //!
 //! The core table (`tombolo_core::Table`) implements the replication rules. This file connects it
-//! to the links and to the callers, in five parts:
+//! to the links and to the callers, in six parts:
 //!
 //! 1. **Ops.** [`RawTable::attach`] starts the stream of this node's ops to a peer.
 //!    [`RawTable::apply_transactions`] applies the ops that a peer sends (rule "Applying ops").
@@ -10,6 +10,7 @@
 //! 3. **Freshness:** an upper bound on how far this node's replica lags behind the others.
 //! 4. **Comparison** of replicas, by version vectors and by [`Digest`]s.
 //! 5. **Dumps,** which read a peer's replica over the link.
+//! 6. **The Raft log,** by which a strict table changes instead of by ops.
 //!
 //! A *receipt* is the public form of a dot, and identifies one write. A *fingerprint* is a checksum
 //! of stored values. To *flush* the links is to write their queued messages to the sockets.
@@ -17,6 +18,8 @@
 use super::state::LockedState;
 use super::{RawTable, Value};
 use crate::acknowledgement::{Ack, AckTimeout, Acked, Receipt};
+#[cfg(feature = "strict")]
+use crate::clock::ClockOffset;
 use crate::scheduling::yield_cpu;
 use crate::timeouts::SHORT_ACK_TIMEOUT;
 use crate::transport::FlushClaim;
@@ -33,7 +36,11 @@ use tombolo_core::{
     Incarnation, Kind, Message, OpArrival, OpRef, Store, Table, TableId, VersionVector, WalkCursor,
     fingerprint_of, part_of,
 };
+#[cfg(feature = "strict")]
+use tombolo_core::{InstalledDots, Millis, RequestId};
 use tombolo_data::encoding::composite;
+#[cfg(feature = "strict")]
+use tombolo_data::{LogEntry, LogEntryBuilder, LogMismatch, LogPosition, Records};
 use tombolo_io::timer::{self, sleep};
 use tombolo_status::{Convergence, Freshness, NodeConvergence, StrictStatus};
 use tombolo_wire::{DumpPage, DumpRecord, DumpRequest};
@@ -44,6 +51,17 @@ const LOCAL_WRITE_BUDGET: usize = 16;
 
 /// Number of records that a dump of the local replica copies before it yields to other tasks.
 const RECORDS_PER_DUMP_STEP: usize = 1_024;
+
+/// Approximate size of one write in a log entry, in bytes.
+const ENTRY_BYTES_PER_WRITE: usize = 32;
+
+/// Approximate number of copies of an entry that exist while it goes to the disk and to the
+/// followers.
+const ENTRY_COPIES: usize = 6;
+
+/// Bytes that a transaction may always write, even if the node's memory budget for clients is
+/// nearly used up.
+const MIN_ENTRY_BUDGET: usize = 8 << 20;
 
 impl RawTable {
     /// Maximum number of a peer's records that are applied under one acquisition of the lock. A
@@ -151,7 +169,7 @@ impl RawTable {
     }
 
     /// Returns true if every node is known to have the write (rule "Stability").
-    pub(crate) fn is_stable(&self, receipt: Receipt) -> bool {
+    fn is_stable(&self, receipt: Receipt) -> bool {
         self.state.locked.lock().table().stable(receipt.origin) >= receipt.seq
     }
 
@@ -161,7 +179,7 @@ impl RawTable {
     /// One acknowledgement can wake many writers, which all call this. Only the first takes the
     /// table's lock, and it caches the names for the others.
     #[inline]
-    pub(crate) fn just_acked_by(&self, receipt: Receipt) -> Arc<[String]> {
+    fn just_acked_by(&self, receipt: Receipt) -> Arc<[String]> {
         if receipt.origin != self.me() {
             return self.acked_by(receipt);
         }
@@ -190,7 +208,7 @@ impl RawTable {
     }
 
     /// Returns true if every linked peer that [`Ack::All`] waits for is known to have the write.
-    pub(crate) fn all_have(&self, receipt: Receipt) -> bool {
+    fn all_have(&self, receipt: Receipt) -> bool {
         let locked = self.state.locked.lock();
         let table = locked.table();
         let peers = table.attached_peers().map(|(peer, _)| peer);
@@ -781,7 +799,7 @@ impl RawTable {
     }
 
     /// Converts a dumped record of a bag to the key and value (*object*) that the application
-    /// wrote. The stored key combines the two: see `bag.rs`.
+    /// wrote. The stored key combines the two: see [`RawTable::record_of_object`].
     fn object_of(&self, (composite, value): (Vec<u8>, Value)) -> Option<(Vec<u8>, Value)> {
         let (key, identity) = composite::decode(&composite)?;
         let object = match self.has_secondary_key() {
@@ -789,5 +807,86 @@ impl RawTable {
             false => Value::new(identity.into(), value.expires()),
         };
         Some((key.into_owned(), object))
+    }
+}
+
+/// The steps by which the Raft log changes a strict table (rule "Strict tables").
+///
+/// The leader executes a batch of requests into a log entry, without changing the table
+/// (`begin_entry`). Once the entry is committed, every node applies its writes and its
+/// time (`apply`). A node that is too far behind installs a Raft snapshot instead,
+/// between `begin_install` and `end_install`.
+///
+/// Keys expire by the time in the last applied entry, the *table's time*, so that they expire at
+/// the same log position on every node.
+///
+/// The module `strict` drives these steps. They are here because they need the table's lock.
+#[cfg(feature = "strict")]
+impl RawTable {
+    /// Sets the milliseconds by which the time of the Raft log is ahead of the cluster time, the
+    /// wall-clock time that users see. The two drift apart when the clocks jump. Takes the table's
+    /// lock. A transaction that has begun keeps the offset that it began with.
+    pub(crate) fn set_clock_offset(&self, millis: i64) {
+        assert!(self.state.clock.follows_log(), "only a strict table has a time of its own");
+        let mut locked = self.state.locked.lock();
+        self.state.live_config.set_clock_offset(ClockOffset(millis));
+        locked.keyspace().set_rules(self.rules());
+    }
+
+    /// Returns true if a key would expire if the log's time advanced to `time`, or if an expired
+    /// key has not been freed yet. The leader then has a reason to append an entry even without a
+    /// write.
+    pub(crate) fn has_expired_unlogged(&self, time: Millis) -> bool {
+        let time = time.max(self.now());
+        self.peek_core(|table| table.has_expired(time))
+            || !self.state.records.due(None, time, 1).is_empty()
+    }
+
+    /// Starts the log entry for a batch of requests that the leader executes at `time`. The
+    /// returned builder appends their writes to the buffer `entry`. The size of transactions is
+    /// limited so that all copies of the entry fit into memory.
+    pub(crate) fn begin_entry(&self, time: Millis, entry: Vec<u8>) -> LogEntryBuilder<'_> {
+        let budget = (self.memory().left_for_clients() / ENTRY_COPIES).max(MIN_ENTRY_BUDGET);
+        self.with_writer(|writer| {
+            writer.memory_limit = writer.memory_limit.min(budget);
+            writer.begin_entry(time, entry)
+        })
+    }
+
+    /// Applies a committed log entry, whose encoding has `bytes` bytes. Calls `on_reply` for each
+    /// request in the entry.
+    pub(crate) fn apply(
+        &self,
+        entry: LogEntry<'_>,
+        bytes: usize,
+        on_reply: impl FnMut(RequestId, &[u8], u64),
+    ) -> Result<(), LogMismatch> {
+        self.track_long_lock(bytes / ENTRY_BYTES_PER_WRITE, 0, || {
+            self.with_writer(|writer| {
+                self.state.clock.set(entry.time);
+                writer.apply(entry, on_reply)
+            })
+        })
+    }
+
+    /// Begins to replace the records with those of a Raft snapshot. The result is for collecting
+    /// the dots of the snapshot's records. [`RawTable::end_install`] then removes all other
+    /// records.
+    pub(crate) fn begin_install(&self) -> InstalledDots {
+        self.state.clock.note_reload();
+        self.peek_core(|table| table.begin_install())
+    }
+
+    /// Finishes the installation of a snapshot: removes the records that the snapshot did not
+    /// contain, and continues the log at `position`.
+    pub(crate) fn end_install(&self, installed: &InstalledDots, position: LogPosition) {
+        let mut next = Some(WalkCursor::START);
+        while let Some(from) = next {
+            next = self.peek_core(|table| table.uninstall(installed, &from));
+        }
+        self.with_writer(|writer| {
+            self.state.clock.set(Millis(position.time));
+            writer.resume_at(position);
+        });
     }
 }

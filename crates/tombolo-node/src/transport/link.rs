@@ -13,7 +13,7 @@
 //! arrange a flush through the [`Mesh`](super::Mesh).
 //!
 //! A *piece* is a `Chunk` or the `End` of a sync response; see `flow_control.rs`. A *flow* is a
-//! part of a send queue that keeps its order, such as the ops of one table; see `send_queue.rs`.
+//! part of a send queue that keeps its order, such as the ops of one table; see `writer.rs`.
 //!
 //! # Pings
 //!
@@ -32,9 +32,9 @@ use super::activity::{DataProbes, GracePeriod, LinkActivity, SlowestReply};
 use super::flow_control::{PieceWindow, weight_of_piece};
 use super::handshake::OutdatedSettings;
 use super::security::{Connection, Opener};
-use super::send_queue::{FlowId, Packet};
-use super::writer::{ConnectionWriter, FlushResult};
+use super::writer::{ConnectionWriter, FlowId, FlushResult, Packet};
 use crate::clock::{millis, monotonic, monotonic_micros};
+use crate::timeouts::LATE_PONG_MILLIS;
 use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -60,9 +60,6 @@ const TOPICS_FLUSH_THRESHOLD: u64 = 64 * 1024;
 
 /// Bytes in the data queue below which a new message would not be delayed noticeably.
 const IDLE_BACKLOG: u64 = 1024;
-
-/// Age of an unanswered ping from which the data connection may be stuck.
-const LATE_PONG_MILLIS: u64 = 500;
 
 /// Initial buffer size in bytes for a request to the leader, or its reply. Most of them fit.
 const MESSAGE_CAPACITY: usize = 256;

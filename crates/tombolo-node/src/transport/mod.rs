@@ -31,11 +31,11 @@
 //!
 //! # Modules
 //!
-//! - [`handshake`], [`security`] and [`noise`] authenticate and encrypt a new connection.
+//! - [`handshake`] and [`security`] authenticate and encrypt a new connection.
 //! - [`link`] chooses the connection for each message, and keeps track of pings.
-//! - [`writer`] and [`send_queue`] buffer the outgoing bytes of one connection.
+//! - [`writer`] queues and writes the outgoing bytes of one connection.
 //! - [`flow_control`] keeps syncs from delaying writes.
-//! - [`activity`], [`heartbeat`] and [`pauses`] take the measurements for failure detection.
+//! - [`activity`] and [`heartbeat`] take the measurements for failure detection.
 //! - [`delegation`] saves thread switches if the node runs on its own thread.
 
 pub(crate) mod activity;
@@ -44,19 +44,15 @@ pub(crate) mod flow_control;
 pub(crate) mod handshake;
 pub(crate) mod heartbeat;
 pub(crate) mod link;
-pub(crate) mod noise;
-mod pauses;
 pub(crate) mod security;
-pub(crate) mod send_queue;
 pub(crate) mod writer;
 
-use crate::timeouts::{LINGER_INTERVAL, MAX_BACKPRESSURE_DELAY};
+use crate::timeouts::{LINGER_INTERVAL, MAX_BACKPRESSURE_DELAY, MIN_KEEPALIVE_INTERVAL};
 use activity::GracePeriod;
 use arc_swap::ArcSwap;
 use delegation::Delegation;
+use heartbeat::Pauses;
 use link::Link;
-use pauses::Pauses;
-use send_queue::Packet;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{self, Relaxed};
@@ -67,7 +63,7 @@ use tombolo_core::{Incarnation, Millis, TableId};
 use tombolo_io::net::{Keepalive, Stream};
 use tombolo_io::timer;
 use tombolo_wire::OpsEncoder;
-use writer::FlushResult;
+use writer::{FlushResult, Packet};
 
 /// The fewest queued writes that cause an early flush (see [`WaiterPeak`]) if a flush is promised
 /// anyway, for example by a [`FlushClaim`].
@@ -444,7 +440,7 @@ impl Drop for FlushClaim<'_> {
 pub(crate) fn tune(stream: &Stream, dead_after: Duration) {
     // Start the keepalive probes two intervals before the timeout. Otherwise a single lost probe
     // would end the connection.
-    let every = (dead_after / 5).max(Duration::from_secs(1));
+    let every = (dead_after / 5).max(MIN_KEEPALIVE_INTERVAL);
     let after = dead_after.saturating_sub(2 * every).max(every);
     // Nine probes is the default of Linux. The number matters only while the TCP timeout is
     // switched off (see `Link::adjust_tcp_timeout`).

@@ -2,25 +2,22 @@
 //!
 //! A typed handle is a [`RawTable`] of bytes, plus a [`Codec`] and the default options of its
 //! writes. This file has the handle itself, its leases and its conflicts. The other methods are in
-//! `read`, `write`, `atomic`, `batch` and `transaction`. All writing methods return a [`Write`],
+//! `read`, `write` and `transaction`. All writing methods return a [`Write`],
 //! which `pending` explains.
 
-mod atomic;
 mod bag;
-mod batch;
-mod iter;
 mod pending;
 mod read;
 mod transaction;
 mod write;
 
 pub use bag::Bag;
-pub use batch::Batch;
 pub use pending::Write;
 pub(crate) use pending::{WriteCall, WriteOptions};
 pub use read::{BeginsWith, Ref};
 pub use transaction::Transaction;
 pub(crate) use transaction::{Readable, Source};
+pub use write::Batch;
 
 use crate::codec::{Codec, DecodeError, EncodesAs};
 use crate::lease::Lease;
