@@ -41,7 +41,7 @@ pub struct RevokeArgs {
 }
 
 /// Runs `tombolo leases`.
-pub fn list(api: &Api, args: &LeasesArgs) -> Exit {
+pub fn list_leases(api: &Api, args: &LeasesArgs) -> Exit {
     let leases = all_pages(api, args)?;
     if args.json {
         print_json(&leases.to_json());
@@ -79,7 +79,7 @@ fn all_pages(api: &Api, args: &LeasesArgs) -> Result<Vec<LeaseView>, ApiError> {
 }
 
 /// Runs `tombolo revoke`.
-pub fn revoke(api: &Api, args: &RevokeArgs) -> Exit {
+pub fn revoke_leases(api: &Api, args: &RevokeArgs) -> Exit {
     let distinct: BTreeSet<&String> = args.ids.iter().collect();
     let ids = Vec::from_iter(distinct);
     let mut revoked = 0;

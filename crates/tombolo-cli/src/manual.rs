@@ -13,9 +13,9 @@ use crate::exit::Exit;
 use crate::help;
 
 /// Runs `tombolo manual`.
-pub fn run(args: &ManualArgs) -> Exit {
+pub fn manual(args: &ManualArgs) -> Exit {
     let directory = args.directory.display();
-    write(&args.directory).map_err(|error| {
+    write_manual(&args.directory).map_err(|error| {
         anyhow!(
             "cannot write below {directory}: {error}. Choose a directory that you can write to, \
              such as ~/.local/share"
@@ -24,7 +24,7 @@ pub fn run(args: &ManualArgs) -> Exit {
     Ok(ExitCode::SUCCESS)
 }
 
-fn write(directory: &Path) -> io::Result<()> {
+fn write_manual(directory: &Path) -> io::Result<()> {
     let pages = directory.join("man/man1");
     fs::create_dir_all(&pages)?;
     clap_mangen::generate_to(help::command(), pages)?;

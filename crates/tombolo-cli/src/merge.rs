@@ -38,7 +38,7 @@ pub fn preview(api: &Api, args: &PreviewArgs) -> Exit {
         let known: Vec<&str> = status.tables.iter().map(|table| table.name.as_str()).collect();
         bail!("there is no table {name}. The tables are: {}", known.join(", "));
     }
-    render(&status, table, &api.hint(), wants_colours()).print();
+    render_preview(&status, table, &api.hint(), wants_colours()).print();
     Ok(ExitCode::SUCCESS)
 }
 
@@ -65,7 +65,7 @@ fn decide_merge(api: &Api, args: &TableArgs, path: &str, done: &str) -> Exit {
 
 /// Renders the previews of the node's blocked merges, for all tables or for the table `only`.
 /// `hint`, from [`Api::hint`], is appended to the suggested commands.
-fn render(status: &Status, only: Option<&str>, hint: &str, colours: bool) -> Page {
+fn render_preview(status: &Status, only: Option<&str>, hint: &str, colours: bool) -> Page {
     let tables = status.tables.iter().filter(|table| only.is_none_or(|name| table.name == name));
     let pending: Vec<&TableStatus> =
         tables.filter(|table| !table.pending_merges.is_empty()).collect();
@@ -177,7 +177,7 @@ fn add_next_commands(table: &TableStatus, status: &Status, hint: &str, page: &mu
 
 #[cfg(test)]
 mod tests {
-    use super::render;
+    use super::render_preview;
     use crate::fixtures::at;
     use tombolo_node::status::{PendingMerge, PreviewStatus, TableStatus};
     use tombolo_node::{Merge, Policy, Status, TableConfig};
@@ -242,8 +242,8 @@ carts  policy=newest merge=manual
   to merge: tombolo approve carts --http h:1
   to keep only the side of n1: tombolo choose carts --http h:1
 ";
-        assert_eq!(&*render(&status, None, " --http h:1", false), golden);
-        let none = render(&status, Some("other"), "", false);
+        assert_eq!(&*render_preview(&status, None, " --http h:1", false), golden);
+        let none = render_preview(&status, Some("other"), "", false);
         assert!(none.starts_with("no table on n1 has a blocked merge\n"), "{none}");
         assert!(none.contains("merge=manual") && none.contains("rehearse"), "{none}");
     }

@@ -22,7 +22,7 @@ const WARNING: &str = "nothing was done, because a recovery can lose acknowledge
                        are switched off, and repeat this command with --yes";
 
 /// Runs `tombolo recover`.
-pub fn run(api: &Api, args: &RecoverArgs) -> Exit {
+pub fn recover(api: &Api, args: &RecoverArgs) -> Exit {
     ensure!(args.yes, UsageError(WARNING.to_owned()));
     let response = api.post("strict/recover", &json!({ "accept_loss": true }))?;
     print_line(api.parsed::<RecoveredView>(&response)?.recovered);

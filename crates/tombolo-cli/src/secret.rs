@@ -5,13 +5,13 @@ use std::process::ExitCode;
 use crate::terminal::print_line;
 
 /// Runs `tombolo secret`.
-pub fn run() -> ExitCode {
-    print_line(new());
+pub fn secret() -> ExitCode {
+    print_line(new_secret());
     ExitCode::SUCCESS
 }
 
 /// Returns 32 random bytes as hexadecimal digits, which need no quoting in a shell or a file.
-fn new() -> String {
+fn new_secret() -> String {
     let bytes: [u8; 32] = rand::random();
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -20,8 +20,8 @@ fn new() -> String {
 mod tests {
     #[test]
     fn every_secret_is_new_and_long() {
-        let secret = super::new();
+        let secret = super::new_secret();
         assert_eq!(secret.len(), 64);
-        assert_ne!(secret, super::new());
+        assert_ne!(secret, super::new_secret());
     }
 }

@@ -32,7 +32,7 @@ pub enum UpgradeCommand {
 }
 
 /// Runs `tombolo upgrade`.
-pub fn run(args: &UpgradeArgs) -> Exit {
+pub fn upgrade(args: &UpgradeArgs) -> Exit {
     let UpgradeCommand::Finish = args.command;
     let api = Api::new(&args.http);
     let response: Value = api.parsed(&api.post("upgrade/finish", &json!({}))?)?;

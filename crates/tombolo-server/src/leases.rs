@@ -73,7 +73,7 @@ pub(crate) struct LeaseListOptions<'a> {
 }
 
 /// Looks up a table, and fails unless it supports client leases, which needs `owner_down=hide`.
-pub(crate) fn table(node: &Node, name: &str) -> Result<RawTable, AdminFailure> {
+pub(crate) fn lease_table(node: &Node, name: &str) -> Result<RawTable, AdminFailure> {
     let table = admin::synced_table(node, name)?;
     if takes_leases(&table) {
         return Ok(table);
@@ -88,7 +88,7 @@ fn takes_leases(table: &RawTable) -> bool {
 }
 
 /// Parses the id of a lease.
-pub(crate) fn parse_id(text: &[u8]) -> Result<LeaseId, AdminFailure> {
+pub(crate) fn parse_lease_id(text: &[u8]) -> Result<LeaseId, AdminFailure> {
     LeaseId::parse(text).ok_or_else(|| {
         let text = quoted(text, 64);
         AdminFailure::Bad(format!(
@@ -98,7 +98,7 @@ pub(crate) fn parse_id(text: &[u8]) -> Result<LeaseId, AdminFailure> {
 }
 
 /// Lists one page of the leases of a table.
-pub(crate) async fn list(
+pub(crate) async fn list_leases(
     table: &RawTable,
     options: LeaseListOptions<'_>,
     user_names: &BTreeMap<u64, String>,
@@ -136,7 +136,7 @@ fn find_user(user_names: &BTreeMap<u64, String>, name: &[u8]) -> Result<u64, Adm
 /// Revokes leases of any user. Returns the number of `ids` that named a lease, and the last write.
 ///
 /// After an error, some of the leases may be revoked. It is safe to repeat the call.
-pub(crate) async fn revoke(
+pub(crate) async fn revoke_leases(
     table: &RawTable,
     ids: &[LeaseId],
     ack: Ack,
@@ -158,14 +158,18 @@ pub(crate) async fn revoke(
 ///
 /// A table that accepts no writes at the moment, for example because it has no leader, is skipped.
 /// The caller has to try again later.
-pub(crate) async fn revoke_of_users(node: &Node, is_deleted: impl Fn(u64) -> bool, ack: Ack) {
+pub(crate) async fn revoke_leases_of_users(
+    node: &Node,
+    is_deleted: impl Fn(u64) -> bool,
+    ack: Ack,
+) {
     let mut tables = node.raw_tables();
     tables.retain(|table| table.is_writable() && !table.is_paused() && takes_leases(table));
     for table in &tables {
         let mut users = lease_users(table);
         users.retain(|user| is_deleted(*user));
         for user in users {
-            if let Err(error) = revoke_of_user(table, user, ack).await {
+            if let Err(error) = revoke_leases_of_user(table, user, ack).await {
                 tracing::debug!(%error, table = table.name(), "cannot revoke a deleted user's \
                     leases yet; will retry");
                 break;
@@ -186,7 +190,7 @@ fn lease_users(table: &RawTable) -> Vec<u64> {
     }
 }
 
-async fn revoke_of_user(table: &RawTable, user: u64, ack: Ack) -> Result<(), WriteError> {
+async fn revoke_leases_of_user(table: &RawTable, user: u64, ack: Ack) -> Result<(), WriteError> {
     let mut after = None;
     loop {
         let (leases, next) = table.leases(Some(user), after, REVOCATIONS_PER_WRITE);

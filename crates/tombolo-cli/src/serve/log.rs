@@ -29,11 +29,11 @@ const MAX_QUEUED_LINES: usize = 4096;
 const RAFT: &str = "openraft";
 
 /// Starts the log. `filter` selects the messages. With `json` each line is a JSON object.
-pub(super) fn start(filter: &Targets, json: bool) -> LogQueue {
+pub(super) fn start_log(filter: &Targets, json: bool) -> LogQueue {
     let (sender, receiver) = sync_channel(MAX_QUEUED_LINES);
     let lost = Arc::new(AtomicU64::new(0));
     let queue = LogQueue { sender, lost: lost.clone() };
-    let writes = move || write_all(&receiver, &lost, &mut io::stderr());
+    let writes = move || write_queued(&receiver, &lost, &mut io::stderr());
     if thread::Builder::new().name("tombolo-log".to_owned()).spawn(writes).is_err() {
         // Without the thread, the queue fills up and all lines are lost. The node still runs.
         let _ = writeln!(
@@ -112,7 +112,7 @@ impl Write for LogQueue {
     }
 }
 
-fn write_all(entries: &Receiver<LogEntry>, lost: &AtomicU64, out: &mut impl Write) {
+fn write_queued(entries: &Receiver<LogEntry>, lost: &AtomicU64, out: &mut impl Write) {
     for entry in entries {
         match entry {
             LogEntry::Line(line) => {
@@ -174,7 +174,7 @@ mod tests {
         let lost = queue.lost.clone();
         drop(queue);
         let mut out = Full(0);
-        write_all(&receiver, &lost, &mut out);
+        write_queued(&receiver, &lost, &mut out);
         assert_eq!(out.0, 3);
     }
 
@@ -187,7 +187,7 @@ mod tests {
         let lost = queue.lost.clone();
         drop(queue);
         let mut out = Vec::new();
-        write_all(&receiver, &lost, &mut out);
+        write_queued(&receiver, &lost, &mut out);
         let text = String::from_utf8(out).unwrap();
         let expected = "line\n... 3 log lines were lost, because the output was too slow\nline\n";
         assert_eq!(text, expected);

@@ -36,7 +36,7 @@ pub fn run(args: &ServeArgs) -> Exit {
     args.settings.hide_secrets();
     let sources = Sources::of_process(args.config.as_deref(), &args.settings)?;
     let config = Config::new(&sources)?;
-    let log = log::start(&config.log, config.log_json);
+    let log = log::start_log(&config.log, config.log_json);
     sources.ignored_values(&config).iter().for_each(|line| warn!("{line}"));
     let ended = run_node(&config, args.exit_with_parent);
     let code = match ended {

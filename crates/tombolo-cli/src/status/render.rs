@@ -69,7 +69,7 @@ pub fn render(status: &Status, colours: bool) -> Page {
 
 /// Renders the sizes and states of the tables, and their configurations.
 pub(super) fn all_tables(status: &Status, colours: bool) -> Page {
-    let mut page = tables(status).render("", colours);
+    let mut page = table_grid(status).render("", colours);
     if status.tables.iter().any(|table| table.hidden > 0) {
         let legend = "HIDDEN: records that readers do not see, because the node that wrote them \
                       is down";
@@ -465,7 +465,7 @@ fn strict_nodes(group: &StrictStatus) -> Grid<&StrictNode> {
         .column(">LAG ENTRIES", |node| node.lag.map_or("-".to_owned(), grouped))
 }
 
-fn tables(status: &Status) -> Grid<&TableStatus> {
+fn table_grid(status: &Status) -> Grid<&TableStatus> {
     Grid::of(sorted_tables(status))
         .column("TABLE", |table| &table.name)
         .column(">DB", |table| table.database.map_or("-".to_owned(), |number| number.to_string()))

@@ -15,7 +15,7 @@ use crate::{
 };
 
 #[rustfmt::skip]
-pub(super) const COMMANDS: &[Spec] = &[
+pub(super) const CONNECTION_COMMANDS: &[Spec] = &[
     command("ping", -1, FAST | WHILE_SUBSCRIBED | WHILE_JOINING, NONE, "[message]",
         "Replies with PONG, or with the given message.", Ping),
     command("echo", 2, FAST | WHILE_JOINING, NONE, "message",

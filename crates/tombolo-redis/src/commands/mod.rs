@@ -68,8 +68,8 @@ pub(crate) const GROUPS: &[(Group, &[Spec])] = &[
     (Group::Bitmap, bitmap::COMMANDS),
     (Group::HyperLogLog, hyperloglog::COMMANDS),
     (Group::Geo, geo::COMMANDS),
-    (Group::Scripting, scripts::COMMANDS),
+    (Group::Scripting, scripts::SCRIPT_COMMANDS),
     (Group::Server, server::COMMANDS),
-    (Group::Connection, connection::COMMANDS),
+    (Group::Connection, connection::CONNECTION_COMMANDS),
     (Group::Pubsub, connection::PUBSUB_COMMANDS),
 ];

@@ -9,7 +9,7 @@ use crate::{
 };
 
 #[rustfmt::skip]
-pub(super) const COMMANDS: &[Spec] = &[
+pub(super) const SCRIPT_COMMANDS: &[Spec] = &[
     command("eval", -3, WRITE, NONE, "script numkeys [key ...] [arg ...]",
         "Executes a Lua script.", Script(Text))
         .numkeys_at(2).reveals_content().routed_by(route),

@@ -19,7 +19,7 @@ const IS_ARRAY: &str = "__is_cjson_array";
 
 /// Settings that a script can change for itself.
 #[derive(Clone, Copy)]
-struct Settings {
+struct JsonSettings {
     /// Maximum nesting depth of tables when encoding.
     encode_depth: usize,
     decode_depth: usize,
@@ -51,7 +51,7 @@ enum InvalidNumbers {
     Null,
 }
 
-const DEFAULTS: Settings = Settings {
+const DEFAULTS: JsonSettings = JsonSettings {
     encode_depth: 1000,
     decode_depth: 1000,
     invalid: InvalidNumbers::Refused,
@@ -65,7 +65,7 @@ const DEFAULTS: Settings = Settings {
 
 /// Returns the library, and a function that restores its settings.
 pub(super) fn library(lua: &Lua, sorts: bool) -> mlua::Result<(Table, impl Fn() + use<>)> {
-    let defaults = Settings { sorts, ..DEFAULTS };
+    let defaults = JsonSettings { sorts, ..DEFAULTS };
     let settings = Rc::new(Cell::new(defaults));
     let library = lua.create_table()?;
     library.raw_set("_NAME", "cjson")?;
@@ -91,8 +91,8 @@ pub(super) fn library(lua: &Lua, sorts: bool) -> mlua::Result<(Table, impl Fn() 
     Ok((library, move || settings.set(defaults)))
 }
 
-fn add_settings(lua: &Lua, library: &Table, settings: &Rc<Cell<Settings>>) -> mlua::Result<()> {
-    let add = |name: &str, change: fn(&mut Settings, &[Value])| {
+fn add_settings(lua: &Lua, library: &Table, settings: &Rc<Cell<JsonSettings>>) -> mlua::Result<()> {
+    let add = |name: &str, change: fn(&mut JsonSettings, &[Value])| {
         let settings = Rc::clone(settings);
         let function = lua.create_function(move |_, values: Variadic<Value>| {
             let mut changed = settings.get();
@@ -146,7 +146,7 @@ fn encode(
     lua: &Lua,
     value: &Value,
     out: &mut Vec<u8>,
-    settings: &Settings,
+    settings: &JsonSettings,
     depth: usize,
 ) -> mlua::Result<()> {
     check_output(out.len())?;
@@ -192,7 +192,7 @@ fn encode_object(
     lua: &Lua,
     table: &Table,
     out: &mut Vec<u8>,
-    settings: &Settings,
+    settings: &JsonSettings,
     depth: usize,
 ) -> mlua::Result<()> {
     out.push(b'{');
@@ -241,7 +241,7 @@ fn number(lua: &Lua, value: &Value) -> mlua::Result<Vec<u8>> {
 
 /// Returns a table's length if it is encoded as an array, or `None` if it is encoded as an object.
 /// An empty table is an object, unless its metatable marks it as an array.
-fn length_of(lua: &Lua, table: &Table, settings: &Settings) -> mlua::Result<Option<usize>> {
+fn length_of(lua: &Lua, table: &Table, settings: &JsonSettings) -> mlua::Result<Option<usize>> {
     let mut count = 0;
     let mut last = 0;
     for pair in table.pairs::<Value, Value>() {
@@ -252,7 +252,7 @@ fn length_of(lua: &Lua, table: &Table, settings: &Settings) -> mlua::Result<Opti
         count += 1;
         last = last.max(index);
     }
-    let Settings { sparse_safe, sparse_ratio, sparse_as_object, .. } = *settings;
+    let JsonSettings { sparse_safe, sparse_ratio, sparse_as_object, .. } = *settings;
     // A ratio of 0 allows any gaps.
     if sparse_ratio > 0 && last > sparse_safe && last > sparse_ratio.saturating_mul(count) {
         if sparse_as_object {
@@ -288,7 +288,7 @@ fn quote(text: &[u8], out: &mut Vec<u8>) -> mlua::Result<()> {
     Ok(())
 }
 
-fn decode(lua: &Lua, text: &[u8], settings: Settings) -> mlua::Result<Value> {
+fn decode(lua: &Lua, text: &[u8], settings: JsonSettings) -> mlua::Result<Value> {
     super::limit::take(4 * text.len())?;
     let array_mark =
         settings.marks_arrays.then(|| lua.create_table_from([(IS_ARRAY, true)])).transpose()?;
@@ -297,5 +297,5 @@ fn decode(lua: &Lua, text: &[u8], settings: Settings) -> mlua::Result<Value> {
         accepts_invalid_numbers: settings.decodes_invalid_numbers,
         array_mark,
     };
-    with_memory_for(lua, text.len(), || json_decoder::decode(lua, text, options))
+    with_memory_for(lua, text.len(), || json_decoder::parse_json(lua, text, options))
 }

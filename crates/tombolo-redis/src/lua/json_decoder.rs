@@ -25,7 +25,7 @@ pub(super) struct DecodeOptions {
 }
 
 /// Decodes `text`, which must contain exactly one value.
-pub(super) fn decode(lua: &Lua, text: &[u8], options: DecodeOptions) -> mlua::Result<Value> {
+pub(super) fn parse_json(lua: &Lua, text: &[u8], options: DecodeOptions) -> mlua::Result<Value> {
     // As in Redis, the text ends at a zero byte.
     let end = memchr::memchr(0, text);
     if text.len() >= 2 && matches!(end, Some(0 | 1)) {

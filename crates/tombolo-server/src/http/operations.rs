@@ -237,14 +237,14 @@ fn visible_tables(caller: &Caller, name: Option<&str>) -> Result<Vec<RawTable>, 
 // Leases.
 
 pub(super) async fn list_leases(Authorized(caller, query): Authorized<LeasesQuery>) -> ApiResult {
-    let table = leases::table(caller.node(), &query.table)?;
+    let table = leases::lease_table(caller.node(), &query.table)?;
     let options = LeaseListOptions {
         user: query.user.as_deref().map(str::as_bytes),
         after: query.after.as_deref().map(str::as_bytes),
         limit: query.limit,
     };
     let user_names = caller.state.users.names_by_number();
-    let page = leases::list(&table, options, &user_names).await?;
+    let page = leases::list_leases(&table, options, &user_names).await?;
     let mut share = caller.budget.share(0);
     for lease in &page.leases {
         share.reserve([ENTRY_TEXT, lease.user.as_deref().unwrap_or_default().as_bytes()])?;
@@ -257,10 +257,10 @@ pub(super) async fn revoke_leases(Authorized(caller, query): Authorized<RevokeQu
         LeaseIds::List(ids) => ids.iter().map(String::as_str).collect(),
         LeaseIds::CommaSeparated(ids) => ids.split(',').collect(),
     };
-    let ids = texts.iter().map(|id| leases::parse_id(id.as_bytes()));
+    let ids = texts.iter().map(|id| leases::parse_lease_id(id.as_bytes()));
     let ids = ids.collect::<Result<Vec<_>, _>>()?;
-    let table = leases::table(caller.node(), &query.table)?;
-    let (revoked, _) = leases::revoke(&table, &ids, Ack::Local, ADMIN_TIMEOUT).await?;
+    let table = leases::lease_table(caller.node(), &query.table)?;
+    let (revoked, _) = leases::revoke_leases(&table, &ids, Ack::Local, ADMIN_TIMEOUT).await?;
     Ok(response::field("revoked", revoked))
 }
 

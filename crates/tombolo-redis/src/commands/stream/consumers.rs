@@ -15,7 +15,7 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use tombolo_data::{
-    ClaimResult, CollectionType, Group, PendingEntry, Stream, StreamEntry, StreamId, StreamMut,
+    ClaimResult, CollectionType, PendingEntry, Stream, StreamEntry, StreamId, StreamMut,
     Transaction, TransactionError,
 };
 
@@ -675,7 +675,7 @@ pub(super) fn xpending(
     Ok(())
 }
 
-fn write_pending_summary(group: &Group<'_>, reply: &mut ReplyBuffer) {
+fn write_pending_summary(group: &tombolo_data::Group<'_>, reply: &mut ReplyBuffer) {
     let first = group.pending(StreamId::MIN..=StreamId::MAX).next();
     reply.array(4);
     reply.count(group.pending_count());

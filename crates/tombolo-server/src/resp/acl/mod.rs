@@ -225,7 +225,7 @@ impl Users {
         self.refresh();
         let deleted = Arc::clone(&lock(&self.cache).deleted);
         if !deleted.is_empty() {
-            leases::revoke_of_users(&self.node, |user| deleted.contains(user), ack).await;
+            leases::revoke_leases_of_users(&self.node, |user| deleted.contains(user), ack).await;
         }
     }
 

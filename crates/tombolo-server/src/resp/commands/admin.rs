@@ -464,9 +464,9 @@ async fn list_leases(
     reply: &mut ReplyBuffer,
 ) -> CommandResult {
     let options = parse_options(args)?;
-    let table = leases::table(session.server().node(), &name_from_arg(args.at(2)))?;
+    let table = leases::lease_table(session.server().node(), &name_from_arg(args.at(2)))?;
     let user_names = session.server().users().names_by_number();
-    let page = leases::list(&table, options, &user_names).await?;
+    let page = leases::list_leases(&table, options, &user_names).await?;
     reply.map(2);
     reply.field("leases").each(&page.leases, lease);
     reply.field("next").or_null(page.next.as_deref(), ReplyBuffer::text);
@@ -508,10 +508,10 @@ async fn revoke_leases(
     args: Args<'_>,
     reply: &mut ReplyBuffer,
 ) -> CommandResult {
-    let ids = args.from(3).map(leases::parse_id).collect::<Result<Vec<_>, _>>()?;
-    let table = leases::table(session.server().node(), &name_from_arg(args.at(2)))?;
+    let ids = args.from(3).map(leases::parse_lease_id).collect::<Result<Vec<_>, _>>()?;
+    let table = leases::lease_table(session.server().node(), &name_from_arg(args.at(2)))?;
     let Settings { ack, ack_timeout, .. } = *session.server().settings();
-    let (revoked, receipt) = leases::revoke(&table, &ids, ack, ack_timeout).await?;
+    let (revoked, receipt) = leases::revoke_leases(&table, &ids, ack, ack_timeout).await?;
     session.writes_mut().record_settled_write(&table, receipt);
     reply.count(revoked);
     Ok(())

@@ -22,8 +22,8 @@ use crate::resp::settings::Settings;
 use crate::time::millis;
 
 #[rustfmt::skip]
-pub(super) const COMMANDS: &[CommandEntry] = &[
-    later(boxed!(list), Spec::server("tombolo|conflicts", -2, 0, Group::Server,
+pub(super) const CONFLICT_COMMANDS: &[CommandEntry] = &[
+    later(boxed!(list_conflicts), Spec::server("tombolo|conflicts", -2, 0, Group::Server,
         "[TABLE table] [LIMIT count]",
         "Lists the conflict log, with the values that merges discarded, and the unresolved \
          conflicts.")
@@ -55,7 +55,11 @@ fn listed_table(args: Args<'_>) -> Scope {
     keyword.map_or(Scope::All, |at| Scope::Named(at + 1))
 }
 
-async fn list(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+async fn list_conflicts(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let options = ConflictListOptions::parse(args)?;
     // Only an unrestricted user sees the conflicts of Tombolo's internal tables.
     let is_unrestricted = session.login().is_unrestricted();

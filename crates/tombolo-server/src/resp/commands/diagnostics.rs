@@ -16,7 +16,7 @@ use crate::resp::session::Session;
 use crate::resp::statistics::SlowLogEntry;
 
 #[rustfmt::skip]
-pub(super) const COMMANDS: &[CommandEntry] = &[
+pub(super) const DIAGNOSTIC_COMMANDS: &[CommandEntry] = &[
     help(Spec::container("slowlog", Group::Server, "Inspects the log of slow commands.")),
     now(slow_log, Spec::server("slowlog|get", -2, ADMIN, Group::Server, "[count]",
         "Returns the entries, the newest first.")),

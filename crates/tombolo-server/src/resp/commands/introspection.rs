@@ -15,19 +15,19 @@ use super::entry::{CommandEntry, help, keep_matching, now};
 use crate::resp::session::Session;
 
 #[rustfmt::skip]
-pub(super) const COMMANDS: &[CommandEntry] = &[
+pub(super) const INTROSPECTION_COMMANDS: &[CommandEntry] = &[
     now(command, Spec::server("command", -1, WHILE_JOINING, Group::Server, "",
         "Describes the commands.").listed_in(&[Category::Connection])),
-    now(count, Spec::server("command|count", 2, WHILE_JOINING, Group::Server, "",
+    now(command_count, Spec::server("command|count", 2, WHILE_JOINING, Group::Server, "",
         "Returns the number of commands.")),
-    now(docs, Spec::server("command|docs", -2, WHILE_JOINING, Group::Server, "[command-name ...]",
+    now(command_docs, Spec::server("command|docs", -2, WHILE_JOINING, Group::Server, "[command-name ...]",
         "Returns the documentation of commands.")),
-    now(info, Spec::server("command|info", -2, WHILE_JOINING, Group::Server, "[command-name ...]",
+    now(command_info, Spec::server("command|info", -2, WHILE_JOINING, Group::Server, "[command-name ...]",
         "Returns the arity, flags and key positions of commands.")),
-    now(list, Spec::server("command|list", -2, WHILE_JOINING, Group::Server,
+    now(command_list, Spec::server("command|list", -2, WHILE_JOINING, Group::Server,
         "[FILTERBY MODULE name|ACLCAT category|PATTERN pattern]",
         "Returns the names of the commands.")),
-    now(get_keys, Spec::server("command|getkeys", -3, WHILE_JOINING, Group::Server,
+    now(command_get_keys, Spec::server("command|getkeys", -3, WHILE_JOINING, Group::Server,
         "command [arg [arg ...]]", "Returns the keys in a command.")).takes_mib(1),
     help(Spec::help("command|help", Group::Server)),
 ];
@@ -42,13 +42,13 @@ fn command(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> Comma
     Ok(())
 }
 
-fn count(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+fn command_count(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let table = session.server().commands();
     reply.count(table.commands().count());
     Ok(())
 }
 
-fn info(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+fn command_info(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let table = session.server().commands();
     if args.len() == 2 {
         return command(session, args, reply);
@@ -65,7 +65,7 @@ fn info(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> Comma
     Ok(())
 }
 
-fn docs(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+fn command_docs(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let table = session.server().commands();
     let found: Vec<_> = match args.len() {
         2 => table.commands().collect(),
@@ -80,7 +80,7 @@ fn docs(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> Comma
     Ok(())
 }
 
-fn list(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+fn command_list(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let table = session.server().commands();
     let mut names: Vec<&Spec> = table.all().iter().collect();
     match (args.get(2), args.get(3), args.len()) {
@@ -105,7 +105,11 @@ fn list(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> Comma
 }
 
 /// Executes COMMAND GETKEYS.
-fn get_keys(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+fn command_get_keys(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
     let table = session.server().commands();
     let command: Command = args.from(2).collect();
     let args = command.args();

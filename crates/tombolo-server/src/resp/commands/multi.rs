@@ -11,7 +11,7 @@ use super::entry::{CommandEntry, exec, multi, now};
 use crate::resp::session::Session;
 
 #[rustfmt::skip]
-pub(super) const COMMANDS: &[CommandEntry] = &[
+pub(super) const MULTI_COMMANDS: &[CommandEntry] = &[
     multi(Spec::server("multi", 1, FAST | NOT_QUEUED | WHILE_JOINING, Group::Transactions, "",
         "Starts a transaction.")).keeps_caching(),
     exec(Spec::server("exec", 1, NOT_QUEUED | WHILE_JOINING, Group::Transactions, "",

@@ -25,7 +25,7 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tombolo_data::Transaction;
 use tombolo_io::task;
-use tombolo_node::{Ack, Call, KeyWatch, RawTable, WriteError};
+use tombolo_node::{Ack, KeyWatch, RawTable, WriteError};
 use tombolo_redis::protocol::{Args, Command, Failure};
 use tombolo_redis::spec::{ClaimWait, Wait};
 use tombolo_redis::{ClientContext, WaitQueueUpdate, WaitTicket};
@@ -309,7 +309,11 @@ async fn send_ticket_request(
     update: &WaitQueueUpdate,
 ) -> Result<bool, WriteError> {
     let argument = &update.encode();
-    let call = Call { procedure: WaitQueueUpdate::PROCEDURE, argument, ..Call::default() };
+    let call = tombolo_node::Call {
+        procedure: WaitQueueUpdate::PROCEDURE,
+        argument,
+        ..tombolo_node::Call::default()
+    };
     Ok(*table.call(call, Ack::Local, TICKET_REQUEST_TIMEOUT).await?.1 != *WaitQueueUpdate::BUSY)
 }
 
