@@ -14,9 +14,7 @@ use serde::Serialize;
 use crate::client::{Api, CONNECTION_HEADING, DEFAULT_HTTP, NodeAddress};
 use crate::config::{Flags, parse_duration, parse_size};
 use crate::export::ExportArgs;
-use crate::leases::{LeasesArgs, RevokeArgs};
 use crate::try_function::TryFunctionArgs;
-use crate::upgrade::UpgradeArgs;
 
 /// The release, and the versions of the protocol that it speaks.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
@@ -515,6 +513,51 @@ pub struct RemoveArgs {
     /// Also succeeds if the cluster has no such node, so that a script can repeat the command.
     #[arg(long)]
     pub if_exists: bool,
+}
+
+/// Options of `tombolo leases`.
+#[derive(Args, Clone, Debug)]
+pub struct LeasesArgs {
+    /// Name of the table.
+    pub table: String,
+    /// Lists only the leases of this user.
+    #[arg(long, value_name = "USER")]
+    pub of: Option<String>,
+    /// Prints the leases as a JSON array.
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Options of `tombolo revoke`.
+#[derive(Args, Clone, Debug)]
+pub struct RevokeArgs {
+    /// Name of the table.
+    pub table: String,
+    /// Ids of the leases, as `tombolo leases` lists them.
+    #[arg(required = true, value_name = "ID")]
+    pub ids: Vec<String>,
+}
+
+/// Options of `tombolo upgrade`.
+#[derive(Args, Clone, Debug)]
+pub struct UpgradeArgs {
+    /// The subcommand.
+    #[command(subcommand)]
+    pub command: UpgradeCommand,
+    /// HTTP address of the node.
+    #[arg(long, global = true, value_name = "HOST:PORT", help_heading = CONNECTION_HEADING)]
+    #[arg(env = "TOMBOLO_HTTP", default_value = DEFAULT_HTTP)]
+    pub http: String,
+}
+
+/// The subcommands of `tombolo upgrade`.
+#[derive(Clone, Debug, Subcommand)]
+pub enum UpgradeCommand {
+    /// Switches the cluster to the protocol version of the new release.
+    ///
+    /// Run this command once every node runs the new release. Afterwards, no node can be
+    /// downgraded. The command also succeeds if the cluster already uses that protocol version.
+    Finish,
 }
 
 /// Options of `tombolo recover`.

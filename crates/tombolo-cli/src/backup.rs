@@ -21,8 +21,7 @@ use crate::args::{BackupArgs, RestoreArgs};
 use crate::client::{Api, ApiError, STATUS_TIMEOUT, percent_encoded};
 use crate::exit::{Exit, status_of};
 use crate::interrupt::remove_on_signal;
-use crate::progress::{self, Progress, Unit};
-use crate::terminal::print_line;
+use crate::terminal::{self, Progress, Unit, print_line};
 use crate::text::{bytes, grouped};
 
 /// Runs `tombolo backup`.
@@ -30,7 +29,7 @@ pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
     let table = args.table.as_ref().map(|table| format!("?table={}", percent_encoded(table)));
     let path = format!("backup{}", table.unwrap_or_default());
     let count = write_atomically(&args.file, |out| {
-        let downloaded = if progress::is_shown() {
+        let downloaded = if terminal::is_shown() {
             let progress = Progress::start("saving", Unit::Records, records(api, args));
             api.download(
                 &path,

@@ -1,8 +1,11 @@
-//! `tombolo certs`: a private certificate authority (CA), for clusters that have no other.
+//! Creates the credentials of a cluster: certificates, and the secret that its nodes share.
 //!
+//! `tombolo certs` is a private certificate authority (CA), for clusters that have no other.
 //! `tombolo certs init` creates `ca.pem` and `ca-key.pem`. `tombolo certs issue n1` then creates
 //! `n1.pem` and `n1-key.pem`, which are valid both for serving clients and for links between nodes.
 //! No command overwrites an existing file.
+//!
+//! `tombolo secret` prints a new secret.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -170,4 +173,26 @@ fn write_new(file: &Path, mode: u32, text: &str) -> anyhow::Result<()> {
         ),
         _ => anyhow::anyhow!("cannot write {file}: {error}"),
     })
+}
+
+/// Runs `tombolo secret`.
+pub fn secret() -> ExitCode {
+    print_line(new_secret());
+    ExitCode::SUCCESS
+}
+
+/// Returns 32 random bytes as hexadecimal digits, which need no quoting in a shell or a file.
+fn new_secret() -> String {
+    let bytes: [u8; 32] = rand::random();
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn every_secret_is_new_and_long() {
+        let secret = super::new_secret();
+        assert_eq!(secret.len(), 64);
+        assert_ne!(secret, super::new_secret());
+    }
 }

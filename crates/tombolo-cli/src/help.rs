@@ -1,19 +1,28 @@
-//! The layout of `--help`, and the errors for removed subcommands.
+//! The layout of `--help`, the manual pages, and the errors for removed subcommands.
 //!
 //! The texts of the commands and flags are the doc comments in [`crate::args`]. This module groups
 //! the commands by task, which clap cannot do, and adds an example to each command. `-h` and
 //! `--help` print one line for each flag. `tombolo help COMMAND` also prints the details.
+//! `tombolo manual` writes the same texts as manual pages and shell completions, for packages to
+//! install.
 //!
 //! # Removed subcommands
 //!
 //! For `tombolo ping`, clap would only report an unrecognized subcommand. This module turns that
-//! error into one that names the replacement. The old names are not declared as hidden
-//! subcommands, because the generated shell completions would still offer those.
+//! error into one that names the replacement. The old names are not declared as hidden subcommands,
+//! because the generated shell completions would still offer those.
 
+use std::path::Path;
+use std::process::ExitCode;
+use std::{fs, io};
+
+use anyhow::anyhow;
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, Command, CommandFactory, Subcommand};
+use clap_complete::{Shell, generate_to};
 
-use crate::args::{self, Cli};
+use crate::args::{self, Cli, ManualArgs};
+use crate::exit::Exit;
 use crate::usage_error::UsageError;
 
 /// The headings of `tombolo --help`, each with the names of its commands.
@@ -161,6 +170,34 @@ pub(crate) fn explain_removed_subcommand(error: &clap::Error) -> Option<UsageErr
     let is_nested = preceding.any(|word| word.to_str().is_some_and(args::Command::has_subcommand));
     (!is_nested)
         .then(|| UsageError(format!("the subcommand `{name}` was removed in 0.4.0. {advice}")))
+}
+
+/// Runs `tombolo manual`.
+pub fn manual(args: &ManualArgs) -> Exit {
+    let directory = args.directory.display();
+    write_manual(&args.directory).map_err(|error| {
+        anyhow!(
+            "cannot write below {directory}: {error}. Choose a directory that you can write to, \
+             such as ~/.local/share"
+        )
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn write_manual(directory: &Path) -> io::Result<()> {
+    let pages = directory.join("man/man1");
+    fs::create_dir_all(&pages)?;
+    clap_mangen::generate_to(command(), pages)?;
+    for (shell, folder) in [
+        (Shell::Bash, "bash-completion/completions"),
+        (Shell::Zsh, "zsh/vendor-completions"),
+        (Shell::Fish, "fish/vendor_completions.d"),
+    ] {
+        let folder = directory.join(folder);
+        fs::create_dir_all(&folder)?;
+        generate_to(shell, &mut command(), "tombolo", folder)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 //! - Most others are clients of a running node. For example, `tombolo status` sends
 //!   `GET /api/v1/status`, and formats the response. They use [`client`], and can do nothing that
 //!   another HTTP or Redis client could not.
-//! - A few need no node, such as [`certs`] and [`secret`].
+//! - A few need no node, such as [`certs`] and [`try_function`].
 //!
 //! All output goes through [`terminal`], which escapes keys and names that come from elsewhere.
 
@@ -28,13 +28,7 @@ mod fixtures;
 mod help;
 pub mod import;
 mod interrupt;
-pub mod leases;
-pub mod manual;
-pub mod merge;
 pub mod nodes;
-mod progress;
-pub mod recover;
-pub mod secret;
 pub mod serve;
 pub mod status;
 pub mod tables;
@@ -44,7 +38,6 @@ mod timeouts;
 pub mod top;
 mod transfer;
 pub mod try_function;
-pub mod upgrade;
 pub mod usage_error;
 pub mod verify;
 
@@ -89,26 +82,26 @@ fn run(cli: Cli) -> Exit {
         Command::Del(command) => command.run(data::del),
         Command::Scan(command) => command.run(data::scan),
         Command::Watch(command) => command.run(data::watch),
-        Command::Manual(args) => manual::manual(&args),
+        Command::Manual(args) => help::manual(&args),
         Command::Demo(args) => demo::run(&args),
         Command::Conflicts(command) => command.run(conflicts::list),
         Command::Resolve(command) => command.run(conflicts::resolve),
         Command::Undo(command) => command.run(conflicts::undo),
-        Command::Leases(command) => command.run(leases::list_leases),
-        Command::Revoke(command) => command.run(leases::revoke_leases),
+        Command::Leases(command) => command.run(tables::list_leases),
+        Command::Revoke(command) => command.run(tables::revoke_leases),
         Command::TryFunction(args) => try_function::run(&args),
         Command::Verify(args) => verify::run(&args),
-        Command::Preview(command) => command.run(merge::preview),
-        Command::Approve(command) => command.run(merge::approve),
-        Command::Choose(command) => command.run(merge::choose),
+        Command::Preview(command) => command.run(conflicts::preview),
+        Command::Approve(command) => command.run(conflicts::approve),
+        Command::Choose(command) => command.run(conflicts::choose),
         Command::Forget(command) => command.run(nodes::forget),
         Command::Remove(command) => command.run(nodes::remove),
-        Command::Recover(command) => command.run(recover::recover),
-        Command::Upgrade(args) => upgrade::upgrade(&args),
+        Command::Recover(command) => command.run(nodes::recover),
+        Command::Upgrade(args) => nodes::upgrade(&args),
         Command::Create(command) => command.run(tables::create),
         Command::Alter(command) => command.run(tables::alter),
         Command::Drop(command) => command.run(tables::drop),
-        Command::Secret => Ok(secret::secret()),
+        Command::Secret => Ok(certs::secret()),
         Command::Certs(args) => certs::run(&args),
         Command::Check(args) => check::run(&args),
         Command::Backup(command) => command.run(backup::backup),

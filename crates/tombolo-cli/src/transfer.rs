@@ -9,7 +9,7 @@ use std::io::{self, BufReader, Read, Write};
 use tombolo_redis::rdb::{Entry, Reader};
 
 use crate::client::{Client, Reply};
-use crate::progress::{self, Progress, ProgressReader, Unit};
+use crate::terminal::{self, Progress, ProgressReader, Unit};
 
 /// The side on which a transfer has failed.
 #[derive(Debug, thiserror::Error)]
@@ -30,7 +30,7 @@ pub(crate) fn keys_in(info: &Reply) -> Option<u64> {
 /// Returns the number of the server's keys, or `None` if no progress bar is shown or the server
 /// refuses.
 pub(crate) fn expected_keys(client: &mut Client) -> io::Result<Option<u64>> {
-    if !progress::is_shown() {
+    if !terminal::is_shown() {
         return Ok(None);
     }
     Ok(keys_in(&client.call(&["INFO", "keyspace"])?))

@@ -22,9 +22,7 @@ mod admin;
 mod collections;
 mod databases;
 pub mod http;
-mod leases;
 mod lock;
-mod password;
 mod permissions;
 pub mod resp;
 mod socket;
@@ -33,5 +31,5 @@ mod table_spec;
 mod time;
 mod timeouts;
 
-pub use password::Password;
+pub use resp::acl::Password;
 pub use table_spec::{FRAGMENTS_REMOVED, TableSpec};

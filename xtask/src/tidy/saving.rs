@@ -22,7 +22,7 @@ const EXEMPT: [&str; 3] = [
     "crates/tombolo-io/src/os.rs",
     // These files are thrown away, or are part of a build.
     "crates/tombolo-cli/src/demo/",
-    "crates/tombolo-cli/src/manual.rs",
+    "crates/tombolo-cli/src/help.rs",
 ];
 
 /// Checks a Rust file. `code` is the text without comments and literals.

@@ -6,15 +6,13 @@
 //! TLS and the user name apply to the entire process: `main` calls [`use_tls`] and [`log_in_as`]
 //! once, before the first connection.
 
-mod api;
 mod connection;
 mod http;
 mod resp;
 
 pub use crate::timeouts::STATUS_TIMEOUT;
-pub use api::{Api, ApiError, DEFAULT_HTTP, dial_address, percent_encoded};
 pub(crate) use connection::CONNECTION_HEADING;
 pub use connection::{credentials, log_in_as, use_tls};
-pub use http::{HttpResponse, request};
+pub use http::{Api, ApiError, DEFAULT_HTTP, HttpResponse, dial_address, percent_encoded, request};
 pub use resp::{Client, NodeAddress};
 pub use tombolo_redis::client::{Batch, Reply};

@@ -16,11 +16,9 @@
 //! are converted to the same texts, so all sources share one parser.
 
 mod settings;
-mod sources;
 mod value;
 
-pub use settings::{Config, SETTINGS, Setting};
-pub use sources::{Flags, Sources};
+pub use settings::{Config, Flags, SETTINGS, Setting, Sources};
 pub use value::{MaxMemory, byte_count as parse_size};
 
 use std::collections::BTreeSet;

@@ -233,7 +233,7 @@ fn an_unknown_key_is_named_with_the_similar_one() {
 
 #[test]
 fn an_invalid_file_is_refused() {
-    let read = |text| sources::read_text(text, Path::new("f")).unwrap_err().to_string();
+    let read = |text| settings::read_text(text, Path::new("f")).unwrap_err().to_string();
     assert!(read("name =").starts_with("--config: f is not TOML: line 1: "));
     // The file may have secrets, and the error ends up in logs.
     let error = read("name = 'n1'\nsecret = hunter2");

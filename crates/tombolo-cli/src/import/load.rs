@@ -14,13 +14,12 @@ use anyhow::{Context as _, bail};
 use tombolo_redis::lua::Library;
 use tombolo_redis::rdb::{Entry, Item, Reader, Type};
 
-use super::expiries::ExpiryIndex;
-use super::key::{ItemVisitor, KEY_MEMORY, Key, is_numbered, memory_of, size_of};
+use super::key::{ExpiryIndex, ItemVisitor, KEY_MEMORY, Key, is_numbered, memory_of, size_of};
 use super::replies::{self, accepted};
 use super::target::{KeyWriter, Target};
 use crate::args::ImportArgs;
 use crate::client::Batch;
-use crate::progress::{ProgressReader, print_note};
+use crate::terminal::{ProgressReader, print_note};
 use crate::text::{bytes, grouped};
 
 /// Maximum number of unsupported items that are printed. `--dry-run` prints all.

@@ -10,23 +10,20 @@
 //! same way, and then repeats the server's writes until the user presses Ctrl-C:
 //!
 //! ```text
-//! source ── PSYNC ──► replica.rs ──► follow.rs ──► replay.rs ──► target.rs ──► Tombolo
-//!    ▲                receives and   the main      repeats the   sends and
-//!    │                parses         loop          writes        retries
-//!    └── source.rs: reads offsets, and values that replay.rs must fetch again
+//! source ── PSYNC ──► source.rs ──► follow.rs ──► replay.rs ──► target.rs ──► Tombolo
+//!                     receives and  the main      repeats the   sends and
+//!                     parses        loop          writes        retries
 //! ```
 //!
-//! `failover` warns if clients could be writing to another server than the source. `compare`
+//! On a second connection, `source` reads offsets, and the values that `replay` must fetch again.
+//! `follow` also warns if clients could be writing to another server than the source. `compare`
 //! implements `--compare`, which writes nothing.
 
 mod compare;
-mod expiries;
-mod failover;
 mod follow;
 mod key;
 mod load;
 mod replay;
-mod replica;
 mod replies;
 mod source;
 mod target;
@@ -40,11 +37,10 @@ use std::process::ExitCode;
 use anyhow::{anyhow, bail};
 
 use crate::exit::{Exit, status_of};
-use crate::progress::print_note;
+use crate::terminal::print_note;
 use crate::usage_error::UsageError;
 use compare::Comparison;
-use replica::TempFileError;
-use source::{Source, SourceAddress};
+use source::{Source, SourceAddress, TempFileError};
 use target::Target;
 
 /// Runs `tombolo import`.

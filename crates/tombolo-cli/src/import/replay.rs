@@ -1,7 +1,7 @@
 //! Replays the source's writes in Tombolo, and repairs the keys for which that is not enough.
 //!
 //! Most writes are simply sent to Tombolo. But a write may have another result there: it fails,
-//! Tombolo lacks the command, or its key has expired too early (see `expiries`). The keys of such a
+//! Tombolo lacks the command, or its key has expired too early (see `key.rs`). The keys of such a
 //! write become *stale*, and their values are fetched from the source.
 //!
 //! The source is ahead of the import, so a fetched value cannot be written at once. Suppose that
@@ -20,14 +20,12 @@ use std::fmt::Display;
 use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Args, Command, parse_float};
 
-use super::expiries::{ExpiryIndex, ReplayWindow};
-use super::key::{Dump, Key, is_numbered};
+use super::key::{Dump, ExpiryIndex, Key, ReplayWindow, is_numbered};
 use super::load;
-use super::replica::StreamStep;
-use super::source::Source;
+use super::source::{Source, StreamStep};
 use super::target::{KeyWriter, Target};
 use crate::client::{Batch, Reply};
-use crate::progress::print_note;
+use crate::terminal::print_note;
 
 /// Number of keys that are fetched in one transaction of the source.
 const KEYS_PER_FETCH: usize = 256;

@@ -41,7 +41,7 @@ use tombolo_redis::rdb::{APPENDED_BEFORE, Item, Piece, Splitter};
 use super::key::{ItemVisitor, Key};
 use super::replies::{self, accepted};
 use crate::client::{Batch, Client, Reply};
-use crate::progress::{Progress, Unit, print_note};
+use crate::terminal::{Progress, Unit, print_note};
 use crate::timeouts::{TARGET_CLOCK_MAX_AGE, TARGET_REPLY_TIMEOUT, TARGET_RETRY_TIMEOUT};
 use crate::transfer::keys_in;
 

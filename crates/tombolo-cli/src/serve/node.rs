@@ -30,7 +30,7 @@ use tombolo_server::resp::acl::AclFile;
 use tombolo_server::resp::{self, Address, SentinelPort};
 use tracing::{info, warn};
 
-use super::resources::Connections;
+use super::Connections;
 use crate::check;
 use crate::config::Config;
 use crate::timeouts::{NODE_SHUTDOWN_TIMEOUT, SENTINEL_MARGIN};

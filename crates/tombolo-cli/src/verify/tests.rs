@@ -1,15 +1,11 @@
+use super::{FirstKey, compare_digests, differing_parts, first_difference, guess_http_address, *};
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpListener;
-
-use serde_json::json;
 use tombolo_node::Status;
 use tombolo_node::status::TableStatus;
 use tombolo_server::http::view::{DigestView, KeyChecksumView};
-
-use super::compare::{FirstKey, compare_digests, differing_parts, first_difference};
-use super::nodes::guess_http_address;
-use super::*;
 
 fn digest(seen: &[(&str, u64)], fingerprint: &str) -> DigestView {
     DigestView {

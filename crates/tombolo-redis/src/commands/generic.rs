@@ -13,9 +13,10 @@ use tombolo_data::{
     SortedSetMut, StreamMut, Transaction, Value,
 };
 
-use super::arguments::{parse_database, parse_integer};
+use super::arguments::{
+    ExpireConditions, ExpiryUnit, from_unix_millis, millis, parse_database, parse_integer,
+};
 use super::collections::{ScanOptions, ScanPattern, begin_page, is_intset, is_listpack};
-use super::expiry::{ExpireConditions, ExpiryUnit, from_unix_millis, millis};
 use crate::protocol::{Args, Failure, ReplyBuffer, parse_float, parse_i64};
 use crate::rdb::{self, Item, StreamItem};
 use crate::spec::Run::Data;

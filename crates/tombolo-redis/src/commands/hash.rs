@@ -10,9 +10,10 @@ use std::time::SystemTime;
 use tombolo_data::CollectionType::Hash;
 use tombolo_data::{Element, LongDouble, Transaction, TransactionError};
 
-use super::arguments::{NOT_FINITE_ERROR, parse_integer};
+use super::arguments::{
+    ExpireConditions, ExpiryUnit, NOT_FINITE_ERROR, from_unix_millis, millis, parse_integer,
+};
 use super::collections::{RandomOptions, reply_random, scan_collection};
-use super::expiry::{ExpireConditions, ExpiryUnit, from_unix_millis, millis};
 use crate::protocol::{Args, Failure, Protocol, ReplyBuffer, parse_i64};
 use crate::spec::Run::Data;
 use crate::spec::{CommandResult, FAST, LEADER, ONE, READ, Route, Spec, WRITE, command};
@@ -587,7 +588,7 @@ fn hsetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
 #[cfg(test)]
 mod tests {
     use super::{Failure, FieldExpiryChange, HsetexOptions, has_condition, options_and_fields};
-    use crate::commands::expiry::from_unix_millis;
+    use crate::commands::arguments::from_unix_millis;
     use crate::protocol::with_args;
 
     fn parsed(line: &str) -> Result<HsetexOptions, Failure> {

@@ -13,10 +13,8 @@ use tombolo_data::CollectionType::List;
 use tombolo_data::{Bytes, Element, Elements, End, Transaction};
 
 use super::arguments::{
-    Keyword, parse_count, parse_integer, parse_keys, parse_pop_count, ranks, with_ranks,
-};
-use super::blocking::{
-    BlockingResult, blocking, wait_for_all_keys, wait_for_counted_keys, wait_for_source,
+    BlockingResult, Keyword, blocking, parse_count, parse_integer, parse_keys, parse_pop_count,
+    ranks, wait_for_all_keys, wait_for_counted_keys, wait_for_source, with_ranks,
 };
 use crate::protocol::{Args, Failure, ReplyBuffer, parse_i64};
 use crate::spec::Run::Data;

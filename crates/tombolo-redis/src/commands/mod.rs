@@ -22,36 +22,31 @@
 //!   arbitrarily large. The transaction's *meter* counts that work, and stops a command that takes
 //!   too long. The transaction already charges its reads and writes.
 //!
-//! Four files are no groups, but helpers: `arguments` parses common arguments, `expiry` parses
-//! times, `blocking` describes what blocking pops wait for, and `collections` has the scans and
-//! random choices that several types share.
+//! `server` has the few commands of four small groups. Two files are no groups, but helpers:
+//! `arguments` parses common arguments, expiry times and what blocking pops wait for, and
+//! `collections` has the scans and random choices that several types share.
 
 mod arguments;
 mod bitmap;
-mod blocking;
 mod collections;
-mod connection;
-mod expiry;
 mod generic;
 mod geo;
 mod hash;
 mod hyperloglog;
 mod leases;
 mod list;
-mod scripts;
 mod server;
 mod set;
 mod sorted_set;
 mod stream;
 mod string;
 
-pub(crate) use arguments::parse_database;
-pub(crate) use blocking::count_available;
-pub use connection::{
-    EVENT_CHANNEL_PREFIX, INTERNAL_TOPIC_PREFIX, SHARD_TOPIC_PREFIX, check_publish, pong,
-};
+pub(crate) use arguments::{count_available, parse_database};
 pub use leases::LEASE_COMMANDS;
-pub use server::check_flush_mode;
+pub use server::{
+    EVENT_CHANNEL_PREFIX, INTERNAL_TOPIC_PREFIX, SHARD_TOPIC_PREFIX, check_flush_mode,
+    check_publish, pong,
+};
 
 use crate::spec::{Group, Spec};
 
@@ -68,8 +63,8 @@ pub(crate) const GROUPS: &[(Group, &[Spec])] = &[
     (Group::Bitmap, bitmap::COMMANDS),
     (Group::HyperLogLog, hyperloglog::COMMANDS),
     (Group::Geo, geo::COMMANDS),
-    (Group::Scripting, scripts::SCRIPT_COMMANDS),
+    (Group::Scripting, server::SCRIPT_COMMANDS),
     (Group::Server, server::COMMANDS),
-    (Group::Connection, connection::CONNECTION_COMMANDS),
-    (Group::Pubsub, connection::PUBSUB_COMMANDS),
+    (Group::Connection, server::CONNECTION_COMMANDS),
+    (Group::Pubsub, server::PUBSUB_COMMANDS),
 ];

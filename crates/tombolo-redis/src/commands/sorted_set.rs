@@ -18,10 +18,9 @@ use tombolo_data::{
 };
 
 use super::arguments::{
-    Keyword, parse_count, parse_integer, parse_intercard, parse_keys, parse_pop_count, ranks,
-    with_ranks,
+    BlockingResult, Keyword, blocking, parse_count, parse_integer, parse_intercard, parse_keys,
+    parse_pop_count, ranks, wait_for_all_keys, wait_for_counted_keys, with_ranks,
 };
-use super::blocking::{BlockingResult, blocking, wait_for_all_keys, wait_for_counted_keys};
 use super::collections::{MAX_LISTPACK_LEN, RandomOptions, reply_random, scan_collection};
 use super::set::Operation;
 use crate::protocol::{Args, Failure, Protocol, ReplyBuffer, parse_float, parse_i64};

@@ -14,8 +14,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tombolo_data::{LongDouble, StringValue, Transaction, TransactionError, Value};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::arguments::{NOT_FINITE_ERROR, parse_integer};
-use super::expiry::ExpiryUnit;
+use super::arguments::{ExpiryUnit, NOT_FINITE_ERROR, parse_integer};
 use crate::protocol::{Args, Failure, Protocol, ReplyBuffer, is_keyword, parse_i64};
 use crate::spec::Run::Data;
 use crate::spec::{
@@ -963,7 +962,7 @@ impl CommonSubsequence {
 #[cfg(test)]
 mod tests {
     use super::{Condition, ExpiryUnit, GetexExpiry, SetOptions, byte_range};
-    use crate::commands::expiry::from_unix_millis;
+    use crate::commands::arguments::from_unix_millis;
     use crate::protocol::with_args;
 
     #[test]

@@ -25,9 +25,8 @@
 use serde::{Deserialize, Serialize};
 use tombolo_data::Transaction;
 
-use super::executor::{Executor, ExecutorHost};
+use super::executor::{Executor, ExecutorHost, SideEffects};
 use super::header::CallHeader;
-use super::side_effects::SideEffects;
 use crate::command_table::CommandTable;
 use crate::protocol::{
     Args, Commands, Failure, ReplyBuffer, UpcomingKeys, each_command, parse_i64,

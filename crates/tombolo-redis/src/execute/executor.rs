@@ -34,15 +34,39 @@
 //! of its keys. The ticket's *rank* is its position in the order of arrival. A write that would
 //! take an element from such a key must let the earlier clients go first. `wait_queues.rs` has the
 //! details.
+//!
+//! # Side effects
+//!
+//! A *side effect* is what the client's node must do for a command, besides sending its reply. The
+//! executor may run on the leader, and its transaction may still be undone. So it must not send
+//! messages or update statistics itself. For example, a script calls `PUBLISH` and then fails: no
+//! subscriber may get that message. The executor collects such effects in [`SideEffects`], which
+//! return to the client's node with the replies. That node performs them after the commit.
+//!
+//! # Keyspace notifications
+//!
+//! The executor completes the keyspace notifications of a command, so that they match those of
+//! Redis. A command only *announces* what it has done: it adds an event to its transaction. For
+//! example, `LPOP jobs` announces `lpop`. If that was the list's last element, Redis also sends
+//! `del`, and a push to a missing key first sends `new`. To keep such cases out of every command,
+//! the executor records the type of each key before the command, in [`KeysBeforeCommand`].
+//! Afterwards it compares the types, and adds the events `new`, `overwritten`, `type_changed` and
+//! `del` where Redis has them.
+//!
+//! Each event has a class, which is its letter in Redis's setting `notify-keyspace-events`: for
+//! example `g` for generic events, `$` for strings and `n` for new keys. The events are replicated
+//! with the transaction's writes, so subscribers on every node get them.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use tombolo_data::{HaltReason, Meter, Transaction, TransactionError};
+use serde::{Deserialize, Serialize};
+use tombolo_data::{
+    Announcement, CollectionType, HaltReason, Meter, Transaction, TransactionError,
+};
 
-use super::header::{CallHeader, NotificationMode, ScriptSource, WaitTicket, YieldPolicy};
-use super::notifications::{KeysBeforeCommand, notification};
-use super::side_effects::{
-    AclDenial, MonitoredCommand, PendingMessage, SideEffects, SideEffectsMark,
+use super::header::{
+    CallHeader, ClientContext, NotificationMode, ScriptSource, WaitTicket, YieldPolicy,
 };
 use super::wait_queues::{QueuesAhead, WaitQueues};
 use crate::acl::{Denied, Request, User};
@@ -822,5 +846,268 @@ impl<'a> ExecutorHost<'a> {
     #[inline]
     pub fn new(commands: &'a CommandTable) -> ExecutorHost<'a> {
         ExecutorHost { commands, is_killed: &|| false, text_of: &|_| None, wait_queues: None }
+    }
+}
+
+// Side effects.
+
+/// The statistics, log entries and messages that result from executing some commands.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SideEffects {
+    /// Number of keys that reading commands have found.
+    pub hits: u64,
+    /// Number of keys that reading commands have not found.
+    pub misses: u64,
+    /// The commands inside scripts and `EXEC` that ACL has denied, for `ACL LOG`.
+    pub denials: Vec<AclDenial>,
+    /// The commands that scripts have called, for `MONITOR`.
+    pub monitored: Vec<MonitoredCommand>,
+    /// How often scripts have called each command, for the statistics. Commands are identified by
+    /// name, because their numbers may differ between releases. A name may occur once for each
+    /// script.
+    pub command_counts: Vec<(Cow<'static, str>, u64)>,
+    /// The keys that scripts have read, if
+    /// [`CallHeader::tracks_reads`](crate::CallHeader::tracks_reads) is set.
+    pub read_keys: Vec<Vec<u8>>,
+    /// The messages that scripts have published, and `keymiss` notifications. They are sent after
+    /// the commit, so that a subscriber finds the script's writes.
+    pub messages: Vec<PendingMessage>,
+    /// If the first command is a blocking one that found no element: its position in the order of
+    /// arrival among the blocked clients. The client's node keeps this rank in the command's ticket
+    /// for later attempts.
+    pub rank: Option<u64>,
+}
+
+impl SideEffects {
+    /// Returns true if there are command counts, denials or messages.
+    #[inline]
+    pub fn has_more(&self) -> bool {
+        !self.command_counts.is_empty() || !self.denials.is_empty() || !self.messages.is_empty()
+    }
+
+    pub(super) fn mark(&self) -> SideEffectsMark {
+        let SideEffects { denials, monitored, command_counts, read_keys, messages, .. } = self;
+        let lengths =
+            [denials.len(), monitored.len(), command_counts.len(), read_keys.len(), messages.len()];
+        SideEffectsMark { hits: self.hits, misses: self.misses, lengths }
+    }
+
+    /// Discards the effects that were added since `mark`, because their command was undone.
+    #[inline]
+    pub(super) fn rewind(&mut self, mark: SideEffectsMark) {
+        let [denials, monitored, command_counts, read_keys, messages] = mark.lengths;
+        self.hits = mark.hits;
+        self.misses = mark.misses;
+        self.denials.truncate(denials);
+        self.monitored.truncate(monitored);
+        self.command_counts.truncate(command_counts);
+        self.read_keys.truncate(read_keys);
+        self.messages.truncate(messages);
+    }
+
+    /// Counts one call of the command `name` by the script that began at `mark`.
+    pub(super) fn count_call(&mut self, name: &'static str, mark: SideEffectsMark) {
+        match self.command_counts[mark.lengths[2]..].iter_mut().find(|(known, _)| known == name) {
+            Some((_, calls)) => *calls += 1,
+            None => self.command_counts.push((name.into(), 1)),
+        }
+    }
+}
+
+/// The state of [`SideEffects`] before a command that may be undone.
+#[derive(Clone, Copy, Default)]
+pub(super) struct SideEffectsMark {
+    hits: u64,
+    misses: u64,
+    /// The lengths of `denials`, `monitored`, `command_counts`, `read_keys` and `messages`.
+    lengths: [usize; 5],
+}
+
+/// A command inside a script or `EXEC` that the user lacks the permission for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AclDenial {
+    /// The reason as `ACL LOG` names it, such as `command` or `key`.
+    pub reason: String,
+    /// The command, key or channel that was refused.
+    pub object: Vec<u8>,
+    /// True if a script has called the command.
+    pub is_of_script: bool,
+}
+
+/// A command that a script has called.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MonitoredCommand {
+    /// The database that the script had selected.
+    pub database: Option<u8>,
+    /// The arguments of the command, beginning with its name.
+    pub args: Vec<Vec<u8>>,
+}
+
+/// A pub/sub message that waits for the commit of its transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingMessage {
+    /// True if the channel is a shard channel.
+    pub is_shard: bool,
+    /// The name of the channel.
+    pub channel: Vec<u8>,
+    /// The content of the message.
+    pub payload: Vec<u8>,
+}
+
+// Keyspace notifications.
+
+/// Returns the pub/sub channel and the message of a keyspace notification.
+///
+/// If `form` is `b'K'`, the channel is `__keyspace@0__:key`, and the message is the event.
+/// Otherwise the channel is `__keyevent@0__:event`, and the message is the key.
+pub fn notification<'a>(
+    form: u8,
+    database: u8,
+    event: &'a str,
+    key: &'a [u8],
+) -> (Vec<u8>, &'a [u8]) {
+    let (space, name, message) = match form {
+        b'K' => ("__keyspace@", key, event.as_bytes()),
+        _ => ("__keyevent@", event.as_bytes(), key),
+    };
+    let mut digits = itoa::Buffer::new();
+    ([space.as_bytes(), digits.format(database).as_bytes(), b"__:", name].concat(), message)
+}
+
+/// The type of a key: `None` if it is missing, `Some(None)` for a string, and `Some(Some(_))` for a
+/// collection.
+type KeyType = Option<Option<CollectionType>>;
+
+/// Returns the type of `key` after a command whose last event for that key was `event`.
+///
+/// A lookup is expensive in a staged transaction, which collects its writes outside of the table,
+/// and would first have to apply them to a clone of the key. But most events prove the type: after
+/// `lpush`, for example, the key is a list.
+fn type_after(txn: &mut Transaction<'_>, key: &[u8], event: &str) -> KeyType {
+    let proven = match event {
+        // `MSETEX` has stored a string with an expiry in the past. As in Redis, the string counts
+        // as stored before it expires.
+        "expired" => return Some(None),
+        "incrby" | "incrbyfloat" => None,
+        "hset" | "hincrby" | "hincrbyfloat" => Some(CollectionType::Hash),
+        "lpush" | "rpush" => Some(CollectionType::List),
+        "sadd" => Some(CollectionType::Set),
+        "zadd" | "zincr" => Some(CollectionType::SortedSet),
+        "xadd" => Some(CollectionType::Stream),
+        _ => return txn.type_of(key),
+    };
+    debug_assert!(
+        txn.type_of(key) == Some(proven) || txn.meter().and_then(Meter::halt).is_some(),
+        "the last event `{event}` proves the type of its key"
+    );
+    Some(proven)
+}
+
+/// One key of a command.
+struct CommandKey<'a> {
+    key: &'a [u8],
+    /// The key's type after the events that have been passed on to subscribers so far. At first
+    /// this is the type from before the command.
+    state: KeyType,
+    /// The index of the key's last event among those of the command.
+    last_event: usize,
+}
+
+/// The keys of a command, with their types from before the command.
+///
+/// Invariant: the keys are sorted and distinct, which `find` relies on.
+pub(super) struct KeysBeforeCommand<'a>(Vec<CommandKey<'a>>);
+
+impl<'a> KeysBeforeCommand<'a> {
+    pub(super) fn of(
+        txn: &mut Transaction<'_>,
+        keys: impl Iterator<Item = &'a [u8]>,
+    ) -> KeysBeforeCommand<'a> {
+        let read = |key| CommandKey { key, state: txn.type_of(key), last_event: 0 };
+        let mut keys: Vec<_> = keys.map(read).collect();
+        keys.sort_unstable_by_key(|it| it.key);
+        keys.dedup_by_key(|it| it.key);
+        KeysBeforeCommand(keys)
+    }
+
+    fn find(&mut self, key: &[u8]) -> Option<&mut CommandKey<'a>> {
+        let index = self.0.binary_search_by(|it| it.key.cmp(key)).ok()?;
+        Some(&mut self.0[index])
+    }
+
+    /// Replaces the events that the command has announced by those that subscribers should get.
+    /// This adds events such as `new` and `del` where Redis has them, and renames the events of the
+    /// commands that implement `MOVE` and `COPY`.
+    pub(super) fn complete(mut self, txn: &mut Transaction<'_>, client: &ClientContext) {
+        let notifications = client.notifications;
+        let events = txn.take_announcements();
+        let events: Vec<_> = Announcement::all_in(&events)
+            .filter(|_| notifications != NotificationMode::Nothing)
+            .collect();
+        for (index, event) in events.iter().enumerate() {
+            self.find(event.key).into_iter().for_each(|it| it.last_event = index);
+        }
+        for (&Announcement { class, name, key }, index) in events.iter().zip(0..) {
+            let Some(CommandKey { state, last_event, .. }) = self.find(key) else { continue };
+            let after = type_after(txn, key, events[*last_event].name);
+            let name = match (name, notifications) {
+                ("restore", NotificationMode::Move) => "move_to",
+                ("del", NotificationMode::Move) => "move_from",
+                ("restore", NotificationMode::Copy) => "copy_to",
+                _ => name,
+            };
+            // If the key is gone afterwards, as after `EXPIRE k -1` or a `SINTERSTORE` with an
+            // empty result, subscribers get only `del`.
+            let is_stored = events[..index].last().is_some_and(|it| it.name == "overwritten");
+            let exists_after = after.is_some();
+            match name {
+                "del" | "rename_from" | "move_from" => {
+                    client.announce(txn, class, name, key);
+                    *state = None;
+                }
+                "overwritten" if exists_after => {
+                    announce_replacement(txn, client, key, *state, after, true);
+                    *state = after;
+                }
+                "new" if exists_after => client.announce(txn, class, name, key),
+                "rename_to" | "copy_to" | "move_to" | "restore" if exists_after => {
+                    client.announce(txn, class, name, key);
+                    announce_replacement(txn, client, key, *state, after, false);
+                }
+                _ if !exists_after && (is_stored || matches!(class, b'g' | b'n' | b'o' | b'$')) => {
+                }
+                _ => {
+                    if state.replace(after.flatten()).is_none() {
+                        client.announce(txn, b'n', "new", key);
+                    }
+                    client.announce(txn, class, name, key);
+                }
+            }
+            if *last_event == index && !exists_after && state.is_some() {
+                client.announce(txn, b'g', "del", key);
+            }
+        }
+    }
+}
+
+/// Announces that an entire value has replaced the key's old one: `overwritten` and perhaps
+/// `type_changed`. If the key was missing, announces `new` instead, provided that `announces_new`
+/// is set.
+fn announce_replacement(
+    txn: &mut Transaction<'_>,
+    client: &ClientContext,
+    key: &[u8],
+    before: KeyType,
+    after: KeyType,
+    announces_new: bool,
+) {
+    if before.is_none() && announces_new {
+        client.announce(txn, b'n', "new", key);
+    }
+    if before.is_some() {
+        client.announce(txn, b'o', "overwritten", key);
+    }
+    if before.is_some() && before != after {
+        client.announce(txn, b'c', "type_changed", key);
     }
 }

@@ -4,12 +4,10 @@
 //! it charges the work, undoes a command that fails, runs scripts, creates keyspace notifications,
 //! and lets blocked clients go first.
 //!
-//! - `executor`: the [`Executor`], through which every command on data passes. Start here.
+//! - `executor`: the [`Executor`], through which every command on data passes. It also collects
+//!   the side effects of commands, and completes their keyspace notifications. Start here.
 //! - `header`: the [`CallHeader`], which is all that the executor knows about the client.
 //! - `call`: commands that are encoded for the leader, and the leader's response.
-//! - `side_effects`: what the client's node must do after the commit, such as sending the messages
-//!   that a script has published.
-//! - `notifications`: keyspace notifications, in the order of Redis.
 //! - `wait_queues`: the order in which blocked clients are served.
 //!
 //! The executor never sees a connection. It gets the client's state in the header, and returns
@@ -18,18 +16,16 @@
 mod call;
 mod executor;
 mod header;
-mod notifications;
-mod side_effects;
 mod wait_queues;
 
 pub use call::{
     Call, CallResponse, ChunkedRemoval, CommandOutcome, CommandOutcomes, MAX_PIPELINE_REPLY_BYTES,
     PROCEDURE, serve,
 };
-pub use executor::{Executor, ExecutorHost};
+pub use executor::{
+    AclDenial, Executor, ExecutorHost, MonitoredCommand, PendingMessage, SideEffects, notification,
+};
 pub use header::{
     CallHeader, ClientContext, NotificationMode, ScriptSource, WaitTicket, YieldPolicy,
 };
-pub use notifications::notification;
-pub use side_effects::{AclDenial, MonitoredCommand, PendingMessage, SideEffects};
 pub use wait_queues::{WaitQueueUpdate, WaitQueues};

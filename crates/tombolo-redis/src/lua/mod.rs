@@ -9,13 +9,12 @@
 //!
 //! | files | contents |
 //! |---|---|
-//! | `engine`, `prelude.lua` | the Lua state and the environment of scripts. Start here |
+//! | `engine`, `prelude.lua` | the Lua state, and running scripts and libraries in it. Start here |
 //! | `limit` | the limits of time, memory and stack |
 //! | `compiler` | compiling and caching, and the `#!lua` line |
-//! | `library` | loading a library of functions |
 //! | `conflict`, `pure.lua` | conflict functions, in a deterministic environment |
 //! | `value`, `errors` | conversion of replies and errors between Redis and Lua |
-//! | `json`, `json_decoder`, `builtins`, `patterns` | Lua libraries that are written in Rust |
+//! | `json`, `builtins`, `patterns` | Lua libraries that are written in Rust |
 
 mod builtins;
 mod compiler;
@@ -23,8 +22,6 @@ mod conflict;
 mod engine;
 mod errors;
 mod json;
-mod json_decoder;
-mod library;
 mod limit;
 mod patterns;
 mod value;
@@ -33,6 +30,5 @@ pub(crate) use compiler::ScriptText;
 pub use compiler::only_reads;
 pub use conflict::resolve_conflict;
 pub(crate) use engine::{CallKind, Script, run};
-pub use engine::{check, sha1_of};
-pub use library::{Library, LibraryFunction};
+pub use engine::{Library, LibraryFunction, check, sha1_of};
 pub use limit::ScriptLimits;

@@ -7,20 +7,19 @@
 //! The protocol is specified at <https://redis.io/docs/latest/develop/reference/protocol-spec/>.
 
 mod args;
-mod failure;
 mod number;
 mod parser;
-mod pipeline;
 mod reply;
 
 pub(crate) use args::is_keyword;
 pub use args::{Args, Command, Span, split_inline};
-pub use failure::{Failure, name_from_arg, quoted};
 pub use number::{format_float, parse_float, parse_i64, trim_fraction_zeros};
-pub use parser::{Limits, ParseOutcome, ParseStep, Parser, ProtocolError};
-pub(crate) use pipeline::UpcomingKeys;
-pub use pipeline::{Commands, MAX_BATCH_COMMANDS, RequestBatch, Requests, each_command};
-pub use reply::{Protocol, ReplyBuffer};
+pub(crate) use parser::UpcomingKeys;
+pub use parser::{
+    Commands, Limits, MAX_BATCH_COMMANDS, ParseOutcome, ParseStep, Parser, ProtocolError,
+    RequestBatch, Requests, each_command,
+};
+pub use reply::{Failure, Protocol, ReplyBuffer, name_from_arg, quoted};
 
 /// Version of Redis that Tombolo is compatible with, and reports to clients.
 pub const REDIS_VERSION: &str = "7.4.1";

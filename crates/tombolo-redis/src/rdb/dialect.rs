@@ -6,8 +6,7 @@
 
 use std::str::FromStr;
 
-use super::format::{form, version};
-use super::item::{Item, StreamItem};
+use super::format::{Item, StreamItem, form, version};
 use crate::lua::Library;
 
 /// The two string lengths that servers encode differently in a listpack; see `Dialect::pads_sizes`.

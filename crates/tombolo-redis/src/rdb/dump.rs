@@ -9,12 +9,10 @@ use std::convert::Infallible;
 use tombolo_core::MAX_RECORD;
 use tombolo_data::{Meter, Value};
 
-use super::decode::{read_value, skip_value, type_of};
+use super::decode::{Input, ReadError, read_value, skip_value, type_of};
 use super::dialect::Dialect;
 use super::encode::{ValueOutline, write_string};
-use super::format::{CHECKSUM, opcode, version};
-use super::input::{Input, ReadError};
-use super::item::{Item, ItemVisitor, Type, each_item};
+use super::format::{CHECKSUM, Item, ItemVisitor, Type, each_item, opcode, version};
 use crate::protocol::Failure;
 
 /// Maximum total size of the libraries in a dump after decompression, in bytes.

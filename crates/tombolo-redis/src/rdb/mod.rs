@@ -14,33 +14,30 @@
 //!
 //! | files | contents |
 //! |---|---|
-//! | `reader`, `writer` | entire files |
+//! | `reader` | reading an entire file |
+//! | `decode` | reading values in each form, and their lengths, strings and packed collections |
+//! | `encode` | writing an entire file, and values in each form |
 //! | `dump` | single values, as `DUMP` returns them |
 //! | `splitter` | one large collection as several dumps, for an import |
-//! | `decode`, `encode` | values in each form |
-//! | `input` | reading lengths, strings and packed collections |
-//! | `item`, `format`, `dialect` | items, constants, and the differences between servers |
+//! | `format`, `dialect` | items and constants, and the differences between servers |
 
 mod decode;
 mod dialect;
 mod dump;
 mod encode;
 mod format;
-mod input;
-mod item;
 mod reader;
 mod splitter;
-mod writer;
 
+pub use decode::ReadError;
 pub use dialect::Dialect;
 pub use dump::{decode, decode_libraries, encode, encode_libraries};
 pub(crate) use dump::{dump, type_of_dump};
-pub use input::ReadError;
-pub use item::{Item, StreamItem, Type};
+pub use encode::{LEFT_OUT, WARNING, Writer};
+pub use format::{Item, StreamItem, Type};
 pub use reader::{Entry, Key, Reader, Unsupported};
 pub use splitter::{APPENDED_BEFORE, Piece, Splitter};
 pub use tombolo_data::{DedupLimits, Message, Producers, StreamId};
-pub use writer::{LEFT_OUT, WARNING, Writer};
 
 #[cfg(test)]
 mod tests;

@@ -7,10 +7,8 @@
 use std::fmt;
 use std::io::{self, BufRead, Read};
 
-use super::decode::{read_value, skip_module, skip_tagged, skip_value, type_of};
-use super::format::{CHECKSUM, RunningChecksum, opcode, version};
-use super::input::{Input, ReadError};
-use super::item::{Item, ItemVisitor, Type};
+use super::decode::{Input, ReadError, read_value, skip_module, skip_tagged, skip_value, type_of};
+use super::format::{CHECKSUM, Item, ItemVisitor, RunningChecksum, Type, opcode, version};
 use crate::protocol::parse_i64;
 
 /// Length of the longest string, as Redis limits it by default.

@@ -22,8 +22,7 @@ use tombolo_data::{CollectionType, StreamId};
 use super::dialect::Dialect;
 use super::dump::finish;
 use super::encode::{StreamCounts, StreamEncoder, write_length, write_string};
-use super::format::{form, version};
-use super::item::{Item, StreamItem};
+use super::format::{Item, StreamItem, form, version};
 
 /// Maximum number of items in a piece. Restoring such a piece locks the table for a few
 /// milliseconds. It needs less than 8 MiB, which even a node at its memory limit leaves to its

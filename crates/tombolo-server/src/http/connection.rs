@@ -37,8 +37,8 @@ use tombolo_io::tls::ServerTls;
 use tombolo_node::Node;
 use tracing::debug;
 
-use super::access::ClientAddress;
 use super::budget::{self, BUFFER, ConnectionBudget};
+use super::state::ClientAddress;
 use crate::lock::lock;
 use crate::socket::{AcceptFailures, Socket};
 use crate::timeouts::{HTTP_HEAD_TIMEOUT, HTTP_LAST_RESPONSE_TIMEOUT, HTTP_MAX_AGE};
@@ -103,7 +103,7 @@ pub(super) async fn serve(
             .layer(middleware::from_fn_with_state(budget, budget::charge_response))
             // The access rules need the client's address, which the request itself does not carry.
             .layer(Extension(ClientAddress(peer)))
-            // `access::check` needs the stream to test whether the client is still connected after
+            // `state::check` needs the stream to test whether the client is still connected after
             // the process was suspended.
             .layer(Extension(stream.clone()))
             .layer(middleware::from_fn_with_state(Arc::clone(&connection), track_activity));
@@ -317,11 +317,12 @@ impl HttpBody for IdleOnDropBody {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use axum::routing::get;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::Notify;
+
+    use super::*;
 
     async fn send_request(address: SocketAddr, path: &str) -> TcpStream {
         let mut stream = TcpStream::connect(address).await.unwrap();

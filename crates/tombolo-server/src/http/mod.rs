@@ -4,7 +4,7 @@
 //! A request passes through these modules:
 //! 1. `connection` accepts the connection, within a limit, and `budget` counts its memory against
 //!    the node's limit for all clients.
-//! 2. `access` identifies the user. Each route names the Redis command whose permissions it needs.
+//! 2. `state` identifies the user. Each route names the Redis command whose permissions it needs.
 //!    For example, `GET /api/v1/record` needs those of `GET`.
 //! 3. `request` parses the parameters, and checks the permissions on the table that they name.
 //! 4. The handler runs, and returns one of the types in [`view`] as JSON.
@@ -12,14 +12,14 @@
 //! Invariant: every route passes through step 2, and the memory of every response is counted, so no
 //! handler can forget either.
 //!
+//! The dashboard is three files that are built from `dashboard/`, and embedded in the binary.
+//!
 //! Handlers work on plain data that the node copies out, so that no request delays a write for
 //! long.
 
-mod access;
 mod backup;
 mod budget;
 mod connection;
-mod dashboard;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod metrics;
@@ -30,7 +30,6 @@ mod response;
 mod state;
 mod status;
 pub mod view;
-mod watch;
 
 pub use state::{Access, HttpSettings};
 
@@ -39,8 +38,9 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::handler::Handler;
-use axum::http::{StatusCode, Uri};
+use axum::http::{StatusCode, Uri, header};
 use axum::middleware::from_fn_with_state;
+use axum::response::{IntoResponse, Response};
 use axum::routing::{self, MethodRouter};
 use tokio_util::sync::CancellationToken;
 use tombolo_io::net::Listener;
@@ -48,9 +48,9 @@ use tombolo_io::task;
 use tombolo_node::Node;
 
 use crate::resp::commands::TABLE;
-use access::RouteAccess::{self, Everything, Login, Nothing};
 use response::ApiError;
 use state::ApiState;
+use state::RouteAccess::{self, Everything, Login, Nothing};
 
 /// Serves HTTP on `listener` until `shutdown` is cancelled, and then closes the open connections.
 ///
@@ -77,10 +77,10 @@ pub async fn run(
 /// Returns all routes, each with the permissions that it needs.
 fn routes() -> Vec<Route> {
     vec![
-        get("/", Login, dashboard::index),
-        get("/login", Login, access::log_in),
-        get("/dashboard.js", Login, dashboard::script),
-        get("/dashboard.css", Login, dashboard::style),
+        get("/", Login, index),
+        get("/login", Login, state::log_in),
+        get("/dashboard.js", Login, script),
+        get("/dashboard.css", Login, style),
         get("/health", Nothing, status::health),
         get("/ready", Nothing, status::ready),
         get("/metrics", Nothing, status::scrape),
@@ -92,7 +92,7 @@ fn routes() -> Vec<Route> {
         get("/api/v1/records", same_as("scan"), records::search),
         post("/api/v1/records/set", same_as("set"), records::set),
         post("/api/v1/records/delete", same_as("del"), records::delete),
-        get("/api/v1/watch", same_as("scan"), watch::watch),
+        get("/api/v1/watch", same_as("scan"), records::watch),
         get("/api/v1/tables", same_as("tombolo|tables"), operations::list_tables),
         post("/api/v1/tables/create", same_as("tombolo|create"), operations::create_table),
         post("/api/v1/tables/alter", same_as("tombolo|alter"), operations::alter_table),
@@ -150,7 +150,7 @@ fn same_as(command: &str) -> RouteAccess {
 }
 
 fn router(state: Arc<ApiState>) -> Router {
-    let checked = |needs| from_fn_with_state((Arc::clone(&state), needs), access::check);
+    let checked = |needs| from_fn_with_state((Arc::clone(&state), needs), state::check);
     let mut router = Router::new().fallback(unknown_path.layer(checked(Login)));
     for Route { method, path, needs, handler } in routes() {
         let wrong_method = move || async move {
@@ -178,6 +178,38 @@ async fn unknown_path(uri: Uri) -> ApiError {
     let all: Vec<_> = routes().iter().map(|it| format!("{} {}", it.method, it.path)).collect();
     let error = format!("there is no path {}. The routes are: {}", uri.path(), all.join(", "));
     ApiError::new(StatusCode::NOT_FOUND, error)
+}
+
+// The dashboard.
+
+/// Content security policy: the page may load only its own files and contact only this node. So
+/// even an unescaped name or value could neither run code nor leak data.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+                      img-src 'self' data:; base-uri 'none'; form-action 'none'; \
+                      frame-ancestors 'none'";
+
+async fn index() -> Response {
+    file("text/html; charset=utf-8", include_str!("../../dashboard/dist/index.html"))
+}
+
+async fn script() -> Response {
+    file("text/javascript; charset=utf-8", include_str!("../../dashboard/dist/dashboard.js"))
+}
+
+async fn style() -> Response {
+    file("text/css; charset=utf-8", include_str!("../../dashboard/dist/dashboard.css"))
+}
+
+fn file(kind: &'static str, content: &'static str) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, kind),
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        // Without `no-cache`, a browser could keep using the old page after an upgrade.
+        (header::CACHE_CONTROL, "no-cache"),
+    ];
+    (headers, content).into_response()
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! The HTTP handlers with which an operator manages tables, nodes, conflicts and leases.
 //!
 //! Most of these operations also exist as `TOMBOLO` subcommands, and must behave the same in both
-//! protocols. So their logic is in [`crate::admin`], [`crate::leases`] and [`table_creation`], and
-//! a handler only converts parameters and results.
+//! protocols. So their logic is in [`crate::admin`] and [`table_creation`], and a handler only
+//! converts parameters and results.
 //!
 //! For example, `POST /api/v1/tables/drop` with `{"name": "rooms"}` reaches [`drop_table`]. Before
 //! the handler runs, the middleware has checked that the user may run `TOMBOLO DROP`, and
@@ -30,7 +30,6 @@ use serde_json::json;
 use tombolo_io::task;
 use tombolo_node::{Ack, Choice, Digest, Policy, RawTable};
 
-use super::access::Caller;
 use super::records::written;
 use super::request::{
     Authorized, ConflictsQuery, CutQuery, DigestQuery, LeaseIds, LeasesQuery, NameQuery,
@@ -38,9 +37,9 @@ use super::request::{
     UndoQuery, one_of, required,
 };
 use super::response::{self, ApiError, ApiResult, bad};
+use super::state::Caller;
 use super::view::{DigestPartView, DigestView, RecoveredView};
-use crate::admin::{self, AdminFailure, DEFAULT_LIST_LIMIT, MAX_LIST_LIMIT};
-use crate::leases::{self, LeaseListOptions};
+use crate::admin::{self, AdminFailure, DEFAULT_LIST_LIMIT, LeaseListOptions, MAX_LIST_LIMIT};
 use crate::permissions::key_name_of;
 use crate::resp::{self, conflict_functions, table_creation};
 use crate::table_spec::{self, ConfigChanges, ConfigField, TableSpec};
@@ -237,14 +236,14 @@ fn visible_tables(caller: &Caller, name: Option<&str>) -> Result<Vec<RawTable>, 
 // Leases.
 
 pub(super) async fn list_leases(Authorized(caller, query): Authorized<LeasesQuery>) -> ApiResult {
-    let table = leases::lease_table(caller.node(), &query.table)?;
+    let table = admin::lease_table(caller.node(), &query.table)?;
     let options = LeaseListOptions {
         user: query.user.as_deref().map(str::as_bytes),
         after: query.after.as_deref().map(str::as_bytes),
         limit: query.limit,
     };
     let user_names = caller.state.users.names_by_number();
-    let page = leases::list_leases(&table, options, &user_names).await?;
+    let page = admin::list_leases(&table, options, &user_names).await?;
     let mut share = caller.budget.share(0);
     for lease in &page.leases {
         share.reserve([ENTRY_TEXT, lease.user.as_deref().unwrap_or_default().as_bytes()])?;
@@ -257,10 +256,10 @@ pub(super) async fn revoke_leases(Authorized(caller, query): Authorized<RevokeQu
         LeaseIds::List(ids) => ids.iter().map(String::as_str).collect(),
         LeaseIds::CommaSeparated(ids) => ids.split(',').collect(),
     };
-    let ids = texts.iter().map(|id| leases::parse_lease_id(id.as_bytes()));
+    let ids = texts.iter().map(|id| admin::parse_lease_id(id.as_bytes()));
     let ids = ids.collect::<Result<Vec<_>, _>>()?;
-    let table = leases::lease_table(caller.node(), &query.table)?;
-    let (revoked, _) = leases::revoke_leases(&table, &ids, Ack::Local, ADMIN_TIMEOUT).await?;
+    let table = admin::lease_table(caller.node(), &query.table)?;
+    let (revoked, _) = admin::revoke_leases(&table, &ids, Ack::Local, ADMIN_TIMEOUT).await?;
     Ok(response::field("revoked", revoked))
 }
 

@@ -6,8 +6,7 @@
 //! A *typed table* stores the serialized values of a Rust application. Its keys and values are
 //! shown as JSON.
 
-pub use crate::admin::ConflictsView;
-pub use crate::leases::{LeaseView, LeasesView};
+pub use crate::admin::{ConflictsView, LeaseView, LeasesView};
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;

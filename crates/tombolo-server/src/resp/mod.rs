@@ -8,8 +8,8 @@
 //! 1. `connection` reads the input, and parses the command without copying it.
 //! 2. `dispatch` finds the command table entry, and checks arity, ACL permissions and pauses.
 //! 3. `execute` tries to run the command on B. Only A may write, so nothing happens yet.
-//! 4. `dispatch::pipeline` packs the command, with those behind it, into one *call*, which
-//!    `execute` forwards to A. There the same executor runs the call.
+//! 4. `dispatch` packs the command, with those behind it, into one *call*, which `execute`
+//!    forwards to A. There the same executor runs the call.
 //! 5. `connection` copies A's reply to the client.
 //!
 //! A read, or a write on the leader, ends in step 3. The connection then waits once for the
@@ -44,7 +44,6 @@ mod config_drift;
 pub(crate) mod conflict_functions;
 mod connection;
 mod dispatch;
-mod eviction;
 mod execute;
 mod export;
 mod failover;
@@ -92,8 +91,7 @@ use crate::timeouts::{
     OPEN_RETRY_INTERVAL, SHUTDOWN_GRACE_PERIOD, STARTUP_TABLES_TIMEOUT, TCP_KEEPALIVE_IDLE,
 };
 use acl::{AclFile, AclFileError};
-use clients::ClientInfo;
-use clients::scheduling::in_order;
+use clients::{ClientInfo, in_order};
 use commands::TABLE;
 use connection::Connection;
 use failover::{Candidacy, Fencing, Sentinel};
@@ -193,7 +191,7 @@ async fn listen(
 
     let mut connections = TaskSet::default();
     let closing = CancellationToken::new();
-    let mut keeping_policy = pin!(eviction::keep_policy(Arc::clone(&server)));
+    let mut keeping_policy = pin!(server::keep_policy(Arc::clone(&server)));
     let _following = AbortOnDropHandle::new(task::spawn(follow_cluster(Arc::clone(&server))));
     let watching = AbortOnDropHandle::new(task::spawn(watch_master(Arc::clone(&server))));
     let _creating = create_declared_tables(&server, &shutdown).await;
@@ -533,9 +531,10 @@ async fn refuse(mut stream: Stream, reply: &str) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use socket2::SockRef;
     use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
 
     #[tokio::test]
     async fn a_client_whose_machine_is_gone_does_not_stay_for_ever() {

@@ -14,11 +14,10 @@ use std::time::Duration;
 use tombolo_io::tls::ServerTls;
 use tombolo_node::{Ack, Consistency, Evict, TableBackend};
 
-use super::acl::{AclFile, AclLog};
+use super::acl::{AclFile, AclLog, Password};
 use super::server::ServerMetrics;
 use crate::admin::AdminFailure;
 use crate::lock::lock;
-use crate::password::Password;
 use crate::table_spec::TableSpec;
 
 /// The options of the Redis server.

@@ -20,8 +20,7 @@ use tombolo_redis::spec::{ADMIN, Category, CommandResult, Group, Spec, WHILE_JOI
 
 use super::entry::{CommandEntry, boxed, help, later, now};
 use crate::databases::USERS;
-use crate::resp::acl::log::AclLogEntry;
-use crate::resp::acl::{AclFile, DEFAULT_USER, UserMap, line};
+use crate::resp::acl::{AclFile, AclLogEntry, DEFAULT_USER, UserMap, line};
 use crate::resp::internal_tables;
 use crate::resp::server::ServerState;
 use crate::resp::session::Session;

@@ -8,7 +8,7 @@
 //! - `LIST`, `KILL` and `UNBLOCK` act on the shared [`ClientInfo`] of other connections, which they
 //!   find in the server's registry. `SETNAME` and `SETINFO` write to the caller's `ClientInfo`, so
 //!   that `LIST` can show the result.
-//! - `PAUSE` and `UNPAUSE` change one state for the entire server; see `clients::pauses`.
+//! - `PAUSE` and `UNPAUSE` change one state for the entire server; see `resp::clients`.
 //!
 //! `LIST` and `KILL` share a [`ClientFilter`]. For example, `CLIENT KILL USER chat MAXAGE 60`
 //! formats the `CLIENT LIST` line of each connection, and closes those whose line has `user=chat`
@@ -28,8 +28,7 @@ use tombolo_redis::protocol::{Args, Failure, ReplyBuffer, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, CommandResult, Group, Spec, WHILE_JOINING};
 
 use super::entry::{CommandEntry, help, now};
-use crate::resp::clients::pauses::MAX_PAUSE_MILLIS;
-use crate::resp::clients::{ClientInfo, TrackingMode, Unblock};
+use crate::resp::clients::{ClientInfo, MAX_PAUSE_MILLIS, TrackingMode, Unblock};
 use crate::resp::session::tracking::{Tracking, TrackingOptions};
 use crate::resp::session::{ReplyMode, Session};
 

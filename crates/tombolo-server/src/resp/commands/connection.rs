@@ -1,4 +1,5 @@
-//! The commands that set up a connection: `HELLO`, `AUTH`, `SELECT`, `PING`, `RESET` and the like.
+//! The commands that set up a connection: `HELLO`, `AUTH`, `SELECT`, `PING`, `RESET` and the like,
+//! and those that frame its transactions.
 //!
 //! Client libraries send these commands as soon as they connect, and choose their behaviour from
 //! the replies. For example, `HELLO 3 AUTH app secret` logs in, switches to RESP3, and returns the
@@ -6,15 +7,19 @@
 //!
 //! `SELECT` differs from Redis: it accepts the name of a table as well as a number, and it may have
 //! to wait until the node knows which table has that number (see `resp::server`).
+//!
+//! `DISCARD`, `WATCH` and `UNWATCH` have their handlers here, but `MULTI` and `EXEC` only their
+//! entries. The dispatch itself runs those two, and queues the commands between them.
 
 use tombolo_redis::protocol::{Args, Failure, Protocol, ReplyBuffer, parse_i64, quoted};
 use tombolo_redis::spec::{
-    ADMIN, CommandResult, FAST, Group, NO_AUTH, NOT_QUEUED, Spec, WHILE_JOINING, WHILE_SUBSCRIBED,
+    ADMIN, Access, CommandResult, FAST, Group, Keys, NO_AUTH, NOT_QUEUED, READ, Spec,
+    WHILE_JOINING, WHILE_SUBSCRIBED,
 };
 use tombolo_redis::{DATABASES, REDIS_VERSION, pong};
 
 use super::client::check_name;
-use super::entry::{CommandEntry, boxed, later, now};
+use super::entry::{CommandEntry, boxed, exec, later, multi, now};
 use crate::databases::SelectedTable;
 use crate::resp::acl::DEFAULT_USER;
 use crate::resp::session::Session;
@@ -219,6 +224,47 @@ pub(crate) async fn select(
         // Inside `MULTI`, `EXEC` selects the table again and writes the real reply.
         Some(_) => reply.simple("QUEUED"),
     }
+    Ok(())
+}
+
+// Transactions.
+
+#[rustfmt::skip]
+pub(super) const MULTI_COMMANDS: &[CommandEntry] = &[
+    multi(Spec::server("multi", 1, FAST | NOT_QUEUED | WHILE_JOINING, Group::Transactions, "",
+        "Starts a transaction.")).keeps_caching(),
+    exec(Spec::server("exec", 1, NOT_QUEUED | WHILE_JOINING, Group::Transactions, "",
+        "Executes the commands that were queued since MULTI.")),
+    now(discard, Spec::server("discard", 1, FAST | NOT_QUEUED | WHILE_JOINING, Group::Transactions,
+        "", "Discards the commands that were queued since MULTI.")),
+    now(watch, Spec::server("watch", -2, READ | FAST | NOT_QUEUED | WHILE_JOINING,
+        Group::Transactions, "key [key ...]",
+        "Aborts the next EXEC if one of the keys changes before it.").keys(Keys(1, -1, 1))
+        .needs(Access::NEITHER, Access::NEITHER)).takes_mib(16),
+    now(unwatch, Spec::server("unwatch", 1, FAST | WHILE_JOINING, Group::Transactions, "",
+        "Stops watching all keys.")),
+];
+
+fn discard(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    let (queue, _) =
+        session.take_multi().ok_or_else(|| Failure::other("ERR DISCARD without MULTI"))?;
+    session.select(queue.original_table);
+    unwatch(session, args, reply)
+}
+
+fn watch(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    if session.queue().is_some() {
+        return Err(Failure::other("ERR WATCH inside MULTI is not allowed"));
+    }
+    session.check_not_typed()?;
+    session.watch(args.from(1))?;
+    reply.ok();
+    Ok(())
+}
+
+fn unwatch(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    session.unwatch();
+    reply.ok();
     Ok(())
 }
 

@@ -1,8 +1,27 @@
-//! `INFO`: server statistics, with the sections and field names of Redis.
+//! The commands with which the server describes itself: its statistics, its slow commands, and its
+//! command table.
 //!
-//! Client libraries and exporters parse these fields, so those that have no meaning here, such as
-//! the counts of forks, are reported as 0. The section `Tombolo` adds the state of the cluster.
+//! # `INFO`
+//!
+//! The sections and field names are those of Redis. Client libraries and exporters parse these
+//! fields, so those that have no meaning here, such as the counts of forks, are reported as 0. The
+//! section `Tombolo` adds the state of the cluster.
+//!
+//! # `SLOWLOG`, `LATENCY` and `MONITOR`
+//!
+//! With these commands, an operator finds slow or unexpected commands. The handlers only format
+//! what `resp::statistics` and `resp::clients` have collected. They cover the commands that this
+//! node has received from its own clients. For example, an `INCR` that node B forwards to the
+//! leader A appears in `MONITOR` on B, and not on A.
+//!
+//! # `COMMAND`
+//!
+//! `COMMAND` describes the command table to clients. Client libraries and proxies use it to find
+//! the keys of a command. For example, `COMMAND GETKEYS MSET a 1 b 2` replies `a` and `b`, and
+//! `redis-cli` takes its hints from `COMMAND DOCS`. All replies are generated from the entries of
+//! the command table, so a new command needs no change here.
 
+use std::collections::VecDeque;
 use std::fmt::{self, Write as _};
 use std::process;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,16 +30,20 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tombolo_io::disk;
 use tombolo_node::status::StrictStatus;
 use tombolo_node::{Kind, RawTable};
-use tombolo_redis::REDIS_VERSION;
-use tombolo_redis::protocol::{Args, ReplyBuffer};
-use tombolo_redis::spec::{Category, CommandResult, Group, Spec, WHILE_JOINING};
+use tombolo_redis::protocol::{Args, Command, Failure, ReplyBuffer, parse_i64};
+use tombolo_redis::spec::{
+    ADMIN, Category, CommandResult, FAST, Group, Keys, NO_AUTH, READ, Scope, Spec, WHILE_JOINING,
+    WRITE,
+};
+use tombolo_redis::{CommandTable, REDIS_VERSION};
 
-use super::entry::{CommandEntry, now};
+use super::entry::{CommandEntry, help, keep_matching, now};
 use super::sentinel;
 use crate::resp::scripts::ScriptStore;
 use crate::resp::server::ServerState;
 use crate::resp::session::Session;
 use crate::resp::session::subscriptions::SubscriptionKind;
+use crate::resp::statistics::SlowLogEntry;
 use crate::time::{millis, unix_millis};
 
 #[rustfmt::skip]
@@ -437,4 +460,341 @@ fn scan_sample(mut step: impl FnMut(u64) -> u64) -> bool {
         cursor = step(cursor);
         cursor == 0
     })
+}
+
+// `SLOWLOG`, `LATENCY` and `MONITOR`.
+
+#[rustfmt::skip]
+pub(super) const DIAGNOSTIC_COMMANDS: &[CommandEntry] = &[
+    help(Spec::container("slowlog", Group::Server, "Inspects the log of slow commands.")),
+    now(slow_log, Spec::server("slowlog|get", -2, ADMIN, Group::Server, "[count]",
+        "Returns the entries, the newest first.")),
+    now(slow_log_len, Spec::server("slowlog|len", 2, ADMIN, Group::Server, "",
+        "Returns the number of entries.")),
+    now(slow_log_reset, Spec::server("slowlog|reset", 2, ADMIN, Group::Server, "",
+        "Deletes the entries.")),
+    help(Spec::help("slowlog|help", Group::Server)),
+    now(monitor, Spec::server("monitor", 1, ADMIN, Group::Server, "",
+        "Streams the commands of all clients of this node.").scope(|_| Scope::All)),
+    help(Spec::container("latency", Group::Server, "Inspects the latency of commands.")),
+    now(latest, Spec::server("latency|latest", 2, ADMIN, Group::Server, "",
+        "Returns the latest and the highest latency of each event.")),
+    now(history, Spec::server("latency|history", 3, ADMIN, Group::Server, "event",
+        "Returns the latency samples of an event.")),
+    now(reset, Spec::server("latency|reset", -2, ADMIN, Group::Server, "[event [event ...]]",
+        "Deletes the latency samples.")),
+    now(doctor, Spec::server("latency|doctor", 2, ADMIN, Group::Server, "",
+        "Returns a human-readable latency report.")),
+    now(histogram, Spec::server("latency|histogram", -2, ADMIN, Group::Server,
+        "[command [command ...]]", "Returns a latency histogram for each command.")),
+    help(Spec::help("latency|help", Group::Server)),
+];
+
+/// Number of entries that SLOWLOG GET returns by default.
+const DEFAULT_SLOW_LOG_COUNT: i64 = 10;
+
+fn slow_log(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    let count = match args.get(2) {
+        None => Some(DEFAULT_SLOW_LOG_COUNT),
+        Some(count) => parse_i64(count).filter(|count| *count >= -1),
+    };
+    let refusal = || Failure::other("ERR count should be greater than or equal to -1");
+    // A count of -1 means all entries.
+    let limit = usize::try_from(count.ok_or_else(refusal)?).unwrap_or(usize::MAX);
+    let entries = session.server().statistics().slow_log.latest(limit);
+    reply.array(entries.len());
+    for SlowLogEntry { number, at, micros, args, address, client } in entries {
+        reply.array(6);
+        [number, at, micros].into_iter().for_each(|value| reply.unsigned(value));
+        reply.each(args.0.iter(), |reply, arg| reply.bulk(arg));
+        reply.text(&address);
+        reply.text(&client);
+    }
+    Ok(())
+}
+
+fn slow_log_len(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    reply.count(session.server().statistics().slow_log.len());
+    Ok(())
+}
+
+fn slow_log_reset(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    session.server().statistics().slow_log.clear();
+    reply.ok();
+    Ok(())
+}
+
+fn latest(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    let events = session.server().statistics().monitor.events();
+    reply.array(events.len());
+    for (name, samples) in events {
+        let (second, millis) = samples.seconds.back().copied().unwrap_or_default();
+        reply.array(4);
+        reply.text(name);
+        [second, millis, samples.max_millis].into_iter().for_each(|value| reply.unsigned(value));
+    }
+    Ok(())
+}
+
+fn history(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    let events = session.server().statistics().monitor.events();
+    // An unknown event gives an empty history, not an error.
+    let is_requested = |name: &&str| name.as_bytes().eq_ignore_ascii_case(args.at(2));
+    let found = events.into_iter().find(|(name, _)| is_requested(name));
+    let seconds: VecDeque<_> = found.map(|(_, samples)| samples.seconds).unwrap_or_default();
+    reply.array(seconds.len());
+    for (second, millis) in seconds {
+        reply.array(2);
+        reply.unsigned(second);
+        reply.unsigned(millis);
+    }
+    Ok(())
+}
+
+fn reset(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    let names: Vec<&[u8]> = args.from(2).collect();
+    reply.count(session.server().statistics().monitor.reset(&names));
+    Ok(())
+}
+
+fn doctor(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    let monitor = &session.server().statistics().monitor;
+    let mut text = String::new();
+    for (name, samples) in monitor.events() {
+        // Writing to a string cannot fail.
+        let _ = writeln!(
+            text,
+            "{name}: slow in {} seconds, {} ms at worst. SLOWLOG GET shows the commands.",
+            samples.seconds.len(),
+            samples.max_millis
+        );
+    }
+    if text.is_empty() {
+        text = match monitor.threshold.load(Ordering::Relaxed) {
+            0 => {
+                "The latency monitor is off. Turn it on with CONFIG SET latency-monitor-threshold \
+                 MILLISECONDS.\n"
+            }
+            _ => "No command was slower than latency-monitor-threshold.\n",
+        }
+        .to_owned();
+    }
+    reply.verbatim(&text);
+    Ok(())
+}
+
+fn histogram(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    let is_wanted = |name: &str| {
+        // The name of a command also selects its subcommands.
+        let command = name.split('|').next().unwrap_or_default();
+        args.len() == 2
+            || args.from(2).any(|arg| {
+                [name, command].iter().any(|known| known.as_bytes().eq_ignore_ascii_case(arg))
+            })
+    };
+    let used = session.server().statistics().used();
+    let found: Vec<_> = used
+        .filter(|(name, _)| is_wanted(name))
+        .filter_map(|(name, stats)| Some((name, stats, stats.durations.get()?)))
+        .collect();
+    reply.map(found.len());
+    for (name, stats, durations) in found {
+        reply.text(name);
+        reply.map(2);
+        reply.field("calls").unsigned(stats.calls.load(Ordering::Relaxed));
+        reply.text("histogram_usec");
+        let powers = durations.by_powers();
+        reply.map(powers.len());
+        for (limit, calls) in powers {
+            reply.unsigned(limit);
+            reply.unsigned(calls);
+        }
+    }
+    Ok(())
+}
+
+fn monitor(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    session.start_monitoring();
+    reply.ok();
+    Ok(())
+}
+
+// `COMMAND`.
+
+#[rustfmt::skip]
+pub(super) const INTROSPECTION_COMMANDS: &[CommandEntry] = &[
+    now(command, Spec::server("command", -1, WHILE_JOINING, Group::Server, "",
+        "Describes the commands.").listed_in(&[Category::Connection])),
+    now(command_count, Spec::server("command|count", 2, WHILE_JOINING, Group::Server, "",
+        "Returns the number of commands.")),
+    now(command_docs, Spec::server("command|docs", -2, WHILE_JOINING, Group::Server,
+        "[command-name ...]",
+        "Returns the documentation of commands.")),
+    now(command_info, Spec::server("command|info", -2, WHILE_JOINING, Group::Server,
+        "[command-name ...]",
+        "Returns the arity, flags and key positions of commands.")),
+    now(command_list, Spec::server("command|list", -2, WHILE_JOINING, Group::Server,
+        "[FILTERBY MODULE name|ACLCAT category|PATTERN pattern]",
+        "Returns the names of the commands.")),
+    now(command_get_keys, Spec::server("command|getkeys", -3, WHILE_JOINING, Group::Server,
+        "command [arg [arg ...]]", "Returns the keys in a command.")).takes_mib(1),
+    help(Spec::help("command|help", Group::Server)),
+];
+
+/// The version of Tombolo that `COMMAND DOCS` reports in the field `since` of every command.
+const SINCE: &str = "0.1.0";
+
+fn command(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    let table = session.server().commands();
+    reply.array(table.commands().count());
+    table.commands().for_each(|spec| describe(table, spec, reply));
+    Ok(())
+}
+
+fn command_count(session: &mut Session, _: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    let table = session.server().commands();
+    reply.count(table.commands().count());
+    Ok(())
+}
+
+fn command_info(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    let table = session.server().commands();
+    if args.len() == 2 {
+        return command(session, args, reply);
+    }
+    reply.array(args.len() - 2);
+    for name in args.from(2) {
+        match table.named(name) {
+            // Stop early, because a short request can name the same long description many times.
+            Some(_) if reply.has_overflowed() => break,
+            Some(spec) => describe(table, spec, reply),
+            None => reply.null(),
+        }
+    }
+    Ok(())
+}
+
+fn command_docs(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    let table = session.server().commands();
+    let found: Vec<_> = match args.len() {
+        2 => table.commands().collect(),
+        _ => args.from(2).filter_map(|name| table.named(name)).collect(),
+    };
+    reply.map(found.len());
+    for spec in found {
+        if !reply.has_overflowed() {
+            document(table, spec, reply);
+        }
+    }
+    Ok(())
+}
+
+fn command_list(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
+    let table = session.server().commands();
+    let mut names: Vec<&Spec> = table.all().iter().collect();
+    match (args.get(2), args.get(3), args.len()) {
+        (None, ..) => {}
+        (Some(by), Some(what), 5) if by.eq_ignore_ascii_case(b"filterby") => {
+            let value = args.at(4).to_ascii_lowercase();
+            match what.to_ascii_lowercase().as_slice() {
+                // The server has no modules, so no command belongs to one.
+                b"module" => names.clear(),
+                b"aclcat" => {
+                    let wanted = Category::find(&value);
+                    names.retain(|spec| wanted.is_some_and(|wanted| spec.is_in(wanted)));
+                }
+                b"pattern" => keep_matching(&mut names, Some(&value), |spec| spec.name)?,
+                _ => return Err(Failure::Syntax),
+            }
+        }
+        _ => return Err(Failure::Syntax),
+    }
+    reply.each(names.iter(), |reply, spec| reply.text(spec.name));
+    Ok(())
+}
+
+/// Executes COMMAND GETKEYS.
+fn command_get_keys(
+    session: &mut Session,
+    args: Args<'_>,
+    reply: &mut ReplyBuffer,
+) -> CommandResult {
+    let table = session.server().commands();
+    let command: Command = args.from(2).collect();
+    let args = command.args();
+    // The three errors use Redis's exact wording, because client libraries match on it.
+    let Ok(Some(spec)) = table.resolve(args) else {
+        return Err(Failure::other("ERR Invalid command specified"));
+    };
+    if !spec.has_keys() {
+        return Err(Failure::other("ERR The command has no key arguments"));
+    }
+    if !spec.accepts_arity(args.len()) {
+        return Err(Failure::other("ERR Invalid number of arguments specified for command"));
+    }
+    let keys: Vec<usize> = spec.key_positions(args).collect();
+    reply.each(keys.iter(), |reply, at| reply.bulk(args.at(*at)));
+    Ok(())
+}
+
+/// Writes the ten elements that COMMAND INFO has for a command.
+fn describe(table: &CommandTable, spec: &Spec, reply: &mut ReplyBuffer) {
+    let Keys(first, last, step) = spec.keys;
+    let flags = flags(spec);
+    let categories: Vec<Category> = spec.categories().collect();
+    reply.array(10);
+    reply.text(spec.name);
+    reply.integer(spec.arity);
+    reply.set(flags.len());
+    flags.iter().for_each(|flag| reply.simple(flag));
+    [first, last, step].iter().for_each(|position| reply.integer(*position));
+    reply.set(categories.len());
+    categories.iter().for_each(|category| reply.simple(&format!("@{}", category.name())));
+    // The next two elements are the command tips and the key specifications. Both stay empty,
+    // because clients can find the keys from the positions above.
+    reply.set(0);
+    reply.set(0);
+    reply.set(table.subcommands(spec).len());
+    table.subcommands(spec).iter().for_each(|sub| describe(table, sub, reply));
+}
+
+fn document(table: &CommandTable, spec: &Spec, reply: &mut ReplyBuffer) {
+    reply.text(spec.name);
+    reply.map(if table.subcommands(spec).is_empty() { 3 } else { 4 });
+    reply.field("summary").text(spec.summary);
+    reply.field("since").text(SINCE);
+    reply.field("group").text(spec.group.name());
+    if !table.subcommands(spec).is_empty() {
+        reply.field("subcommands").map(table.subcommands(spec).len());
+        table.subcommands(spec).iter().for_each(|sub| document(table, sub, reply));
+    }
+}
+
+fn flags(spec: &Spec) -> Vec<&'static str> {
+    let names = [
+        (READ, "readonly"),
+        (WRITE, "write"),
+        (FAST, "fast"),
+        (NO_AUTH, "no_auth"),
+        (ADMIN, "admin"),
+    ];
+    let mut flags: Vec<_> =
+        names.into_iter().filter(|(flag, _)| spec.has(*flag)).map(|(_, name)| name).collect();
+    if spec.is_in(Category::Blocking) {
+        flags.push("blocking");
+    }
+    if spec.has_movable_keys() {
+        flags.push("movablekeys");
+    }
+    if !spec.is_for_scripts() {
+        flags.push("noscript");
+    }
+    if spec.group == Group::Pubsub {
+        flags.push("pubsub");
+    }
+    if !spec.has(READ | WRITE) {
+        // Commands that touch no records also work during a table's initial sync.
+        flags.extend(["loading", "stale"]);
+    }
+    flags
 }

@@ -12,13 +12,9 @@ mod admin;
 mod all_databases;
 mod client;
 mod config;
-mod conflicts;
-mod connection;
-mod diagnostics;
+pub(super) mod connection;
 pub(crate) mod entry;
 mod info;
-mod introspection;
-pub(super) mod multi;
 mod pubsub;
 mod range;
 mod scripting;
@@ -40,7 +36,7 @@ static COMMANDS: LazyLock<Vec<&CommandEntry>> = LazyLock::new(|| {
     let groups = [
         connection::COMMANDS,
         client::COMMANDS,
-        multi::MULTI_COMMANDS,
+        connection::MULTI_COMMANDS,
         scripting::SCRIPT_COMMANDS,
         scripting::FUNCTION_COMMANDS,
         pubsub::COMMANDS,
@@ -48,13 +44,13 @@ static COMMANDS: LazyLock<Vec<&CommandEntry>> = LazyLock::new(|| {
         all_databases::FLUSH_COMMANDS,
         all_databases::SYNC_COMMANDS,
         info::COMMANDS,
-        introspection::INTROSPECTION_COMMANDS,
+        info::INTROSPECTION_COMMANDS,
         config::COMMANDS,
         acl::COMMANDS,
-        diagnostics::DIAGNOSTIC_COMMANDS,
+        info::DIAGNOSTIC_COMMANDS,
         admin::COMMANDS,
         admin::PAUSE_COMMANDS,
-        conflicts::CONFLICT_COMMANDS,
+        admin::CONFLICT_COMMANDS,
         admin::LEASE_ADMIN_COMMANDS,
         wait::RECEIPT_COMMANDS,
         range::COMMANDS,

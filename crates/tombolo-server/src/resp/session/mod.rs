@@ -7,7 +7,8 @@
 //! - [`multi`]: the commands since `MULTI`, and the watched keys.
 //! - [`subscriptions`] and [`tracking`]: pub/sub and client-side caching.
 //! - [`writes`]: the writes whose replies wait for acknowledgements.
-//! - [`meter`] and [`MemoryCharge`]: the connection's share of the processor and of the memory.
+//! - [`CommandMeter`] and [`MemoryCharge`]: the connection's share of the processor and of the
+//!   memory.
 //!
 //! # Early logins
 //!
@@ -28,7 +29,6 @@
 //! has state in the old table, such as a write, a transaction, or watched or cached keys, is closed
 //! instead. Its client reconnects, and gets the new table.
 
-pub(super) mod meter;
 pub(crate) mod multi;
 pub(crate) mod subscriptions;
 pub(super) mod tracking;
@@ -53,19 +53,17 @@ use tombolo_redis::{
     check_publish,
 };
 
-use super::acl::{DEFAULT_USER, log, user_number};
-use super::clients::invalidations::CommandKeys;
-use super::clients::pauses::TimedPause;
-use super::clients::{ClientActivity, ClientInfo, MonitorReceiver};
+use super::acl::{self, DEFAULT_USER, user_number};
+use super::clients::{ClientActivity, ClientInfo, CommandKeys, MonitorReceiver, TimedPause};
 use super::export;
 use super::failover::Sentinel;
 use super::failure::{dropped, typed};
 use super::risky_uses::RiskyUse;
 use super::server::ServerState;
+use super::statistics::CommandMeter;
 use crate::databases::{SelectedTable, default_name, is_placeholder};
 use crate::permissions::{RecordPermissions, key_name_of};
 use crate::timeouts::{HANDOVER_TIMEOUT, POP_REPLY_LOAN, TABLE_POLL_INTERVAL, WRITE_REPLY_LOAN};
-use meter::CommandMeter;
 use multi::{MultiQueue, WatchedKeys};
 use subscriptions::{SubscriptionKind, Subscriptions};
 use tracking::{Tracking, TrackingOptions};
@@ -873,13 +871,13 @@ impl Session {
         if may_use { Ok(()) } else { Err(Failure::Other(refusal())) }
     }
 
-    fn context(&self) -> log::Context {
-        if self.queue.is_some() { log::Context::Multi } else { log::Context::TopLevel }
+    fn context(&self) -> acl::Context {
+        if self.queue.is_some() { acl::Context::Multi } else { acl::Context::TopLevel }
     }
 
     /// Adds to `ACL LOG` a command that the executor has refused inside a script or a transaction.
     pub(crate) fn log_denial(&self, AclDenial { reason, object, is_of_script }: &AclDenial) {
-        let context = if *is_of_script { log::Context::Script } else { log::Context::Multi };
+        let context = if *is_of_script { acl::Context::Script } else { acl::Context::Multi };
         let reasons = ["key", "channel", "database"];
         let known = reasons.into_iter().find(|known| known == reason);
         self.log_refusal(known.unwrap_or("command"), context, object, None);
@@ -890,14 +888,14 @@ impl Session {
     fn log_refusal(
         &self,
         reason: &'static str,
-        context: log::Context,
+        context: acl::Context,
         object: &[u8],
         user: Option<String>,
     ) {
         // Update the connection's `ClientInfo` first, so that the log entry names the current
         // command.
         self.touch();
-        self.server.settings().refusals.add(log::Refusal {
+        self.server.settings().refusals.add(acl::Refusal {
             reason,
             context,
             object: object.to_vec(),

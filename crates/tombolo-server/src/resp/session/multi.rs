@@ -3,7 +3,7 @@
 //! A Tombolo transaction covers one table, but a client may queue `SELECT`. So [`MultiQueue`] sorts
 //! the data commands into *parts* as they arrive. For example, `SET a 1`, `PUBLISH c m`,
 //! `SELECT 1`, `SET b 2` gives a first part with `SET a 1`, and a later part with `SET b 2`.
-//! `PUBLISH` and `SELECT` belong to no part. `dispatch::exec` runs each part as one Tombolo
+//! `PUBLISH` and `SELECT` belong to no part. `dispatch` runs each part as one Tombolo
 //! transaction.
 
 use std::collections::HashSet;
@@ -190,7 +190,7 @@ pub(crate) enum QueuedCommand {
 #[derive(Default)]
 pub(crate) struct WatchedKeys {
     tables: Vec<TableWatches>,
-    pub(super) keys: usize,
+    pub(crate) keys: usize,
     bytes: usize,
     /// A clone of the registry's counter, which counts the connection as watching in `INFO`.
     pub(crate) counted: Option<Arc<()>>,

@@ -110,7 +110,7 @@ pub(crate) struct Subscriptions {
     /// The client's user, if it lacks some ACL permissions. The messages of
     /// `__tombolo__:conflict:…` name keys, and the client gets only those whose keys the user may
     /// read.
-    pub(super) permissions: Option<Box<(Arc<ServerState>, Arc<User>)>>,
+    pub(crate) permissions: Option<Box<(Arc<ServerState>, Arc<User>)>>,
 }
 
 impl Subscriptions {
@@ -193,7 +193,7 @@ impl Subscriptions {
 
     /// True if the reply buffer has confirmations that wait for other nodes.
     #[inline]
-    pub(super) fn has_unconfirmed(&self) -> bool {
+    pub(crate) fn has_unconfirmed(&self) -> bool {
         self.unconfirmed.is_some()
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The dispatch calls [`Tracking::begin_command`] before a data command and
 //! [`Tracking::end_command`] after it. `begin_command` registers the keys that the command will
-//! read, so that their next change sends the client an invalidation (see `notify::caches`).
+//! read, so that their next change sends the client an invalidation (see `notify`).
 //!
 //! Invariant: a key is registered before it is read. A concurrent write can then cause a needless
 //! invalidation, but never a missed one.
@@ -18,7 +18,7 @@ use tombolo_node::{RawTable, Receipt};
 use tombolo_redis::protocol::{Args, Failure, parse_i64};
 use tombolo_redis::spec::{self, FLUSHES, READ, Spec, WRITE};
 
-use crate::resp::clients::invalidations::CommandKeys;
+use crate::resp::clients::CommandKeys;
 use crate::resp::notify::{FollowedTable, Notifier};
 
 /// Server-side state of a connection that has CLIENT TRACKING on.
@@ -88,7 +88,7 @@ impl Tracking {
     }
 
     /// Switches tracking to the table that the connection has just selected.
-    pub(super) fn follow(&mut self, table: &RawTable) {
+    pub(crate) fn follow(&mut self, table: &RawTable) {
         self.end_command(None);
         self.followed = self.notifier.follow(table);
     }

@@ -66,7 +66,7 @@ impl WriteTracker {
         self.add_pending(slot, receipt);
     }
 
-    pub(super) fn selects_another(&mut self) {
+    pub(crate) fn selects_another(&mut self) {
         self.selected = None;
     }
 
@@ -133,7 +133,7 @@ impl WriteTracker {
     }
 
     /// Notes that `length` bytes were inserted into the reply buffer at `position`.
-    pub(super) fn shift_replies(&mut self, position: usize, length: usize) {
+    pub(crate) fn shift_replies(&mut self, position: usize, length: usize) {
         let ended = self.pending[..self.ended].iter_mut().rev();
         for write in ended.take_while(|write| write.reply.start >= position) {
             write.reply = write.reply.start + length..write.reply.end + length;
@@ -305,7 +305,7 @@ impl ScriptOutbox {
     }
 
     /// Removes the oldest message.
-    pub(super) fn take(&mut self) -> Option<PendingMessage> {
+    pub(crate) fn take(&mut self) -> Option<PendingMessage> {
         let Some((message, _)) = self.messages.pop_front() else {
             debug_assert_eq!(self.bytes, 0, "an empty outbox takes no memory");
             *self = ScriptOutbox::default();

@@ -1,5 +1,5 @@
-//! The users of the cluster, for Redis clients and HTTP. The ACL rules themselves are in
-//! `tombolo_redis::acl`.
+//! The users of the cluster, for Redis clients and HTTP, with the ACL file and the log of refusals.
+//! The ACL rules themselves are in `tombolo_redis::acl`.
 //!
 //! Users are records of an internal table, so `ACL SETUSER` on one node applies to all nodes. Until
 //! the first change of a user, that table is empty, and each node uses its own ACL file. The first
@@ -18,31 +18,47 @@
 //!
 //! Invariant: a concurrent change never brings back a deleted user, and a change of the permissions
 //! never brings back a removed password.
+//!
+//! # The ACL file
+//!
+//! The file has the format of Redis: one line `user NAME RULE …` for each user. For example,
+//! `user app on >secret ~app:* +@all` defines the user `app`. A node reads the file at startup and
+//! for `ACL LOAD`, and writes it for `ACL SAVE`.
+//!
+//! Invariant: a file is accepted entirely or not at all. The error names every invalid line, but
+//! never quotes a password.
+//!
+//! # The ACL log
+//!
+//! `ACL LOG` lists refused commands, HTTP requests and logins. Each node has its own log. As in
+//! Redis, repeated refusals of the same kind share one entry with a count, so a client that retries
+//! in a loop does not push out the other entries.
 
-mod file;
-pub(crate) mod log;
-
-pub use file::{AclFile, AclFileError};
-pub(crate) use file::{DEFAULT_USER, UserMap, line};
-pub use log::AclLog;
-
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt::{self, Write as _};
+use std::io;
+use std::net::SocketAddr;
+use std::ops::Deref;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering::{self, Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use tokio::time::Instant;
+use tombolo_io::disk;
 use tombolo_node::{Ack, Node, RawTable, Receipt, cluster_time};
-use tombolo_redis::acl::{Hash, ID, User, hash};
-use tombolo_redis::protocol::Failure;
+use tombolo_redis::acl::{Hash, ID, User, has_spaces, hash};
+use tombolo_redis::protocol::{Failure, quoted};
 use tombolo_redis::{ClientContext, CommandTable};
 
 use super::failure;
 use super::internal_tables::internal_table;
+use crate::admin;
 use crate::databases::{DEFAULT_TABLE, USERS};
-use crate::leases;
 use crate::lock::lock;
-use crate::timeouts::DELETED_USER_TTL;
-use file::MAX_LISTED_USERS;
+use crate::time::unix_millis;
+use crate::timeouts::{ACL_LOG_GROUPING_WINDOW, DELETED_USER_TTL, WRONG_PASSWORD_LOG_INTERVAL};
 
 /// Maximum number of users in a cluster.
 const MAX_USERS: usize = 4096;
@@ -225,7 +241,7 @@ impl Users {
         self.refresh();
         let deleted = Arc::clone(&lock(&self.cache).deleted);
         if !deleted.is_empty() {
-            leases::revoke_leases_of_users(&self.node, |user| deleted.contains(user), ack).await;
+            admin::revoke_leases_of_users(&self.node, |user| deleted.contains(user), ack).await;
         }
     }
 
@@ -515,9 +531,345 @@ impl DeletedUsers {
     }
 }
 
+// The ACL file.
+
+/// Name of the user that clients act as before they authenticate.
+pub(crate) const DEFAULT_USER: &str = "default";
+
+/// Maximum number of users that a summary or a warning lists.
+const MAX_LISTED_USERS: usize = 20;
+
+/// Users, by name.
+pub(crate) type UserMap = BTreeMap<String, Arc<User>>;
+
+/// An ACL file, with the users that it contained when read. `Debug` omits the users, because they
+/// include password hashes.
+#[derive(Clone)]
+pub struct AclFile {
+    path: PathBuf,
+    pub(crate) users: UserMap,
+    /// Length of the shortest password that the file has in plain text.
+    shortest_password: Option<usize>,
+}
+
+impl fmt::Debug for AclFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AclFile").field("path", &self.path).finish_non_exhaustive()
+    }
+}
+
+impl AclFile {
+    /// Reads an ACL file, whose rules may name `commands`.
+    pub(crate) fn read(path: &Path, commands: &CommandTable) -> Result<AclFile, AclFileError> {
+        let text = disk::read(path)
+            .map_err(|error| AclFileError::Read { path: path.to_owned(), error })?;
+        let users =
+            parse(&text, &path.display().to_string(), commands).map_err(AclFileError::Lines)?;
+        let words = text.split(u8::is_ascii_whitespace);
+        let shortest_password = words.filter_map(|it| Some(it.strip_prefix(b">")?.len())).min();
+        Ok(AclFile { path: path.to_owned(), users, shortest_password })
+    }
+
+    /// Returns the length of the shortest password that the file has in plain text.
+    #[must_use]
+    pub fn shortest_password(&self) -> Option<usize> {
+        self.shortest_password
+    }
+
+    /// True if clients must authenticate, because the user `default` has a password or is off.
+    #[must_use]
+    pub fn default_needs_password(&self) -> bool {
+        self.users.get(DEFAULT_USER).is_some_and(|user| !user.needs_no_password())
+    }
+
+    /// Describes each user's permissions, without passwords. Only the first 20 users are listed.
+    pub fn summary(&self) -> impl Iterator<Item = String> {
+        let more = self.users.len().saturating_sub(MAX_LISTED_USERS);
+        let rest = (more > 0).then(|| format!("and {more} more users"));
+        let users = self.users.iter().take(MAX_LISTED_USERS);
+        users.map(|(name, user)| format!("user {name}: {}", user.summary())).chain(rest)
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Replaces the content of the file. Only its owner can read it, because it has hashes of
+    /// passwords.
+    pub(crate) fn write(&self, users: &UserMap) -> io::Result<()> {
+        disk::save(&self.path, &lines(users))
+    }
+}
+
+/// The error of reading an ACL file. No user was changed.
+#[derive(Debug, thiserror::Error)]
+pub enum AclFileError {
+    /// The file cannot be read.
+    #[error("Error loading ACLs, opening file '{}': {error}", .path.display())]
+    Read {
+        /// Path of the file.
+        path: PathBuf,
+        /// The I/O error.
+        error: io::Error,
+    },
+    /// The file has invalid lines.
+    #[error(
+        "{0}WARNING: ACL errors detected, no change to the previously active ACL rules was \
+         performed"
+    )]
+    Lines(String),
+}
+
+/// Formats a user as a line of the ACL file.
+pub(crate) fn line(name: &str, user: &User) -> Vec<u8> {
+    [&b"user"[..], name.as_bytes(), &user.describe()[..]].join(&b' ')
+}
+
+fn lines(users: &UserMap) -> Vec<u8> {
+    users.iter().flat_map(|(name, user)| [line(name, user), b"\n".to_vec()]).flatten().collect()
+}
+
+/// Parses the lines of a file. The error names every wrong line.
+fn parse(text: &[u8], file: &str, commands: &CommandTable) -> Result<UserMap, String> {
+    let mut users = UserMap::new();
+    let mut errors = String::new();
+    for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
+        let line = line.trim_ascii();
+        if line.is_empty() {
+            continue;
+        }
+        // Writing to a string cannot fail.
+        let _ = match parse_line(line, commands) {
+            Ok((name, _)) if users.contains_key(&name) => {
+                write!(errors, "WARNING: Duplicate user '{name}' found on line {number}. ")
+            }
+            Ok((name, user)) => {
+                users.insert(name, Arc::new(user));
+                Ok(())
+            }
+            Err(error) => write!(errors, "{file}:{number}{error} "),
+        };
+    }
+    if errors.is_empty() { Ok(users) } else { Err(errors) }
+}
+
+fn parse_line(line: &[u8], commands: &CommandTable) -> Result<(String, User), String> {
+    let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
+    let [b"user", name, rules @ ..] = &words[..] else {
+        return Err(" should start with user keyword followed by the username.".to_owned());
+    };
+    let text = String::from_utf8(name.to_vec()).ok().filter(|name| !has_spaces(name.as_bytes()));
+    let Some(name) = text else {
+        let name = String::from_utf8_lossy(name);
+        return Err(format!(": username '{name}' contains invalid characters."));
+    };
+    let mut user = User::default();
+    // The error text omits the rule, which may contain a password.
+    user.apply_all(rules, commands).map_err(|error| format!(": {}.", error.without_secret()))?;
+    Ok((name, user))
+}
+
+// The ACL log.
+
+/// Default of the maximum number of entries in the log.
+const DEFAULT_MAX_ENTRIES: usize = 128;
+/// Number of recent entries that are searched for an equal refusal. If there is one, its count is
+/// increased instead of adding an entry.
+const MAX_SEARCHED_ENTRIES: usize = 10;
+/// Maximum number of bytes that are kept of a key, a channel or a user name.
+const OBJECT_BYTES: usize = 1024;
+
+/// Context in which a command was refused. The names are Redis's, except for HTTP.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Context {
+    TopLevel,
+    Multi,
+    Script,
+    Http,
+}
+
+impl Context {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Context::TopLevel => "toplevel",
+            Context::Multi => "multi",
+            Context::Script => "lua",
+            Context::Http => "http",
+        }
+    }
+}
+
+/// The reasons that `INFO` counts, each with its name in the field `acl_access_denied_…`.
+const COUNTED_REASONS: [(&str, &str); 4] =
+    [("auth", "auth"), ("command", "cmd"), ("key", "key"), ("channel", "channel")];
+
+/// An entry of the log: one or more equal refusals.
+#[derive(Clone, Debug)]
+pub(crate) struct AclLogEntry {
+    pub(crate) id: u64,
+    pub(crate) count: u64,
+    /// Times of the first and the latest refusal, in Unix milliseconds.
+    pub(crate) created: u64,
+    pub(crate) updated: u64,
+    pub(crate) refusal: Refusal,
+}
+
+/// A command, a request or a login that was refused.
+#[derive(Clone, Debug)]
+pub(crate) struct Refusal {
+    /// Reason for the refusal: `command`, `key`, `channel`, `database`, or `auth`.
+    pub(crate) reason: &'static str,
+    pub(crate) context: Context,
+    /// The refused command, key or channel.
+    pub(crate) object: Vec<u8>,
+    pub(crate) user: String,
+    /// Description of the client, in the format of CLIENT LIST.
+    pub(crate) client: String,
+    pub(crate) latest: Instant,
+}
+
+/// The refusals of a node, which `ACL LOG` shows. It keeps 128 entries by default.
+#[derive(Debug)]
+pub struct AclLog {
+    /// Maximum number of entries: the setting `acllog-max-len`.
+    pub(crate) max_entries: AtomicUsize,
+    entries: Mutex<VecDeque<AclLogEntry>>,
+    next_id: AtomicU64,
+    /// Number of refusals for each reason of [`COUNTED_REASONS`].
+    totals: [AtomicU64; 4],
+    wrong_passwords: Mutex<WrongPasswords>,
+}
+
+impl Default for AclLog {
+    fn default() -> AclLog {
+        AclLog {
+            max_entries: DEFAULT_MAX_ENTRIES.into(),
+            entries: Mutex::default(),
+            next_id: AtomicU64::default(),
+            totals: Default::default(),
+            wrong_passwords: Mutex::default(),
+        }
+    }
+}
+
+impl AclLog {
+    /// Logs a warning about a wrong password. Attempts in quick succession share one warning.
+    pub(crate) fn warn_of_wrong_password(&self, client: SocketAddr) {
+        let mut wrong = lock(&self.wrong_passwords);
+        wrong.count += 1;
+        if wrong.logged.is_none_or(|at| at.elapsed() >= WRONG_PASSWORD_LOG_INTERVAL) {
+            let count = wrong.count;
+            let noun = if count == 1 { "login" } else { "logins" };
+            tracing::warn!(
+                "refused {count} {noun} with a wrong password, the latest from {client}; ACL LOG \
+                 lists the attempts"
+            );
+            *wrong = WrongPasswords { count: 0, logged: Some(Instant::now()) };
+        }
+    }
+
+    pub(crate) fn add(&self, mut new: Refusal) {
+        new.object.truncate(OBJECT_BYTES);
+        new.object.shrink_to_fit();
+        // Truncate the name, because a client that fails to authenticate can send a name of any
+        // length.
+        new.user = quoted(new.user.as_bytes(), OBJECT_BYTES);
+        if let Some(at) = COUNTED_REASONS.iter().position(|(reason, _)| *reason == new.reason) {
+            self.totals[at].fetch_add(1, Relaxed);
+        }
+        let mut entries = lock(&self.entries);
+        let is_same = |AclLogEntry { refusal: old, .. }: &AclLogEntry| {
+            old.reason == new.reason
+                && old.context == new.context
+                && old.object == new.object
+                && old.user == new.user
+                && new.latest.duration_since(old.latest) <= ACL_LOG_GROUPING_WINDOW
+        };
+        let known = entries.iter().take(MAX_SEARCHED_ENTRIES).position(is_same);
+        // An equal entry moves to the front, and keeps its count.
+        let old = known.and_then(|index| entries.remove(index));
+        let updated = unix_millis();
+        entries.push_front(AclLogEntry {
+            id: old.as_ref().map_or_else(|| self.next_id.fetch_add(1, Relaxed), |old| old.id),
+            count: old.as_ref().map_or(1, |old| old.count + 1),
+            created: old.map_or(updated, |old| old.created),
+            updated,
+            refusal: new,
+        });
+        entries.truncate(self.max_entries.load(Relaxed));
+    }
+
+    /// Returns up to `max_entries` entries, the newest first.
+    pub(crate) fn latest(&self, max_entries: usize) -> Vec<AclLogEntry> {
+        lock(&self.entries).iter().take(max_entries).cloned().collect()
+    }
+
+    /// The number of refusals for each reason, by its name in INFO.
+    pub(crate) fn totals(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        COUNTED_REASONS
+            .iter()
+            .zip(&self.totals)
+            .map(|((_, name), total)| (*name, total.load(Relaxed)))
+    }
+
+    pub(crate) fn reset_totals(&self) {
+        self.totals.iter().for_each(|total| total.store(0, Relaxed));
+    }
+
+    pub(crate) fn clear(&self) {
+        lock(&self.entries).clear();
+    }
+}
+
+#[derive(Debug, Default)]
+struct WrongPasswords {
+    /// Number of refused logins since the last warning in the node's log.
+    count: u64,
+    /// Time of the last warning in the node's log.
+    logged: Option<Instant>,
+}
+
+// Configured passwords.
+
+/// A configured password. `Debug` does not print it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Password(String);
+
+impl From<String> for Password {
+    fn from(password: String) -> Password {
+        Password(password)
+    }
+}
+
+impl Deref for Password {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("withheld")
+    }
+}
+
+impl From<&str> for Password {
+    fn from(password: &str) -> Password {
+        Password(password.to_owned())
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{DeletedUsers, user_number};
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt as _;
+    use std::time::Duration;
+
+    use tokio::time::Instant;
+
+    use super::{AclFile, AclLog, Context, DeletedUsers, Password, Refusal, parse, user_number};
 
     #[test]
     fn a_deletion_covers_the_earlier_users_of_its_name_and_no_others() {
@@ -529,5 +881,77 @@ mod tests {
             assert!(!deleted.contains(user_number("shop", id)));
             assert!(!deleted.contains(user_number("default", id)));
         }
+    }
+
+    #[test]
+    fn a_file_is_written_as_it_was_read() {
+        let dir = std::env::temp_dir().join(format!("tombolo-acl-{}", std::process::id()));
+        fs::create_dir_all(&dir).unwrap();
+        let path = dir.join("users.acl");
+        fs::write(&path, "\nuser a on >secret ~a:* +get\r\n  user default off\n").unwrap();
+        let file = AclFile::open(&path).unwrap();
+        let summary: Vec<_> = file.summary().collect();
+        assert_eq!(summary, ["user a: ~a:* resetchannels -@all +get", "user default: off"]);
+        assert!(file.default_needs_password());
+        file.write(&file.users).unwrap();
+        let text = fs::read_to_string(&path).unwrap();
+        assert!(text.starts_with("user a on sanitize-payload #2bb80d537b1da3e38bd30361aa855686"));
+        assert!(!text.contains("secret"));
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(AclFile::open(&path).unwrap().users, file.users);
+        fs::remove_dir_all(&dir).unwrap();
+        assert!(AclFile::open(&path).unwrap_err().to_string().contains("opening file"));
+        assert!(file.write(&file.users).is_err());
+    }
+
+    #[test]
+    fn every_wrong_line_is_named_without_its_passwords() {
+        let text = b"user a on\nuser a off\nfoo\nuser b +nonsense\nuser c <secret\nuser d (+get";
+        let errors = parse(text, "f", &crate::resp::commands::TABLE).unwrap_err();
+        for part in [
+            "Duplicate user 'a' found on line 2. ",
+            "f:3 should start with user keyword followed by the username. ",
+            "f:4: Error in applying operation '+nonsense': Unknown command or category",
+            "f:5: The password you are trying to remove from the user does not exist. ",
+            "f:6: Unmatched parenthesis",
+        ] {
+            assert!(errors.contains(part), "{part:?} is not in {errors:?}");
+        }
+        assert!(!errors.contains("secret"));
+    }
+
+    #[test]
+    fn equal_refusals_are_counted_together() {
+        let log = AclLog::default();
+        let start = Instant::now();
+        let refuse = |object: &[u8], seconds| {
+            let object = object.to_vec();
+            let latest = start + Duration::from_secs(seconds);
+            let [user, client] = ["u", "c"].map(str::to_owned);
+            let context = Context::TopLevel;
+            log.add(Refusal { reason: "key", context, object, user, client, latest });
+        };
+        refuse(b"a", 0);
+        refuse(b"b", 1);
+        refuse(b"a", 60);
+        refuse(b"b", 62);
+        let entries = log.latest(9);
+        let seen: Vec<_> =
+            entries.iter().map(|it| (&it.refusal.object[..], it.count, it.id)).collect();
+        assert_eq!(seen, [(&b"b"[..], 1, 2), (b"a", 2, 0), (b"b", 1, 1)]);
+        let [user, client] = ["ü".repeat(9_999), String::new()];
+        let object = Vec::new();
+        let context = Context::TopLevel;
+        log.add(Refusal { reason: "auth", context, object, user, client, latest: start });
+        assert_eq!(log.latest(1)[0].refusal.user.len(), 1_024);
+        (0..200).for_each(|number: u32| refuse(&number.to_be_bytes(), 0));
+        assert_eq!(log.latest(usize::MAX).len(), 128);
+        log.clear();
+        assert!(log.latest(1).is_empty());
+    }
+
+    #[test]
+    fn a_password_is_not_printed() {
+        assert_eq!(format!("{:?}", Password::from("secret")), "withheld");
     }
 }

@@ -1,9 +1,33 @@
-//! Formats a node's [`Status`] as the text of `tombolo status`.
+//! `tombolo status` and `tombolo tables`: fetch the status of one node and print it.
+//!
+//! People read the output of `tombolo status`, and scripts read its exit status. Scripts ask
+//! different questions, so `--check` selects the [`StatusCheck`] that the exit status reports. For
+//! example, suppose that n3 is down. A rolling upgrade must stop, so the default check, `healthy`,
+//! fails on n1. A container runtime must not restart n1, so `synced` and `alive` still pass there.
+//!
+//! The output is the same for every check. `--wait` delays the output until the check passes.
+//!
+//! # Progress during `--wait`
+//!
+//! The progress consists of notes that say why the wait goes on, and of one line for each table:
+//!
+//! ```text
+//! joining: n3 has not joined a cluster yet
+//! [######..........] carts    syncing: 41 %, about 3 s left, 41,200 of 100,000 records from n2
+//! [################] default  complete
+//! ```
+//!
+//! On a terminal, the lines are redrawn in place and erased when the wait ends. A pipe or a log
+//! file gets no bars, and gets a line only when the line has changed. With `--json`, no progress is
+//! shown, so that the output is a single JSON document.
+//!
+//! # The text of a status
 //!
 //! The most important information comes first: the cluster state, and then the warnings that need
 //! an operator. Tables of the nodes, sites, links, voters, data tables and last syncs follow. All
 //! times are relative to the node's own clock, `Status::now`.
 
+use std::process::ExitCode;
 use std::time::Duration;
 
 use tombolo_node::Status;
@@ -12,8 +36,160 @@ use tombolo_node::status::{
     StrictNode, StrictStatus, SyncStatus, TableStatus,
 };
 
-use crate::terminal::{Page, Tone};
+use crate::args::{StatusArgs, StatusCheck};
+use crate::client::{Api, ApiError, STATUS_TIMEOUT};
+use crate::exit::{Exit, status_of};
+use crate::terminal::{self, LiveLine, Page, Tone, print_json, print_line, wants_colours};
 use crate::text::{Grid, age, bytes, counted, grouped, measured, shortened, span};
+use crate::timeouts::{REDRAW_INTERVAL, WAIT_LOG_INTERVAL};
+
+/// Longer table names are cut, so that the progress of a table fits on one line.
+const MAX_NAME_WIDTH: usize = 32;
+
+/// Runs `tombolo status`. The exit status is 0 if the check passes, 1 if the check fails, and 2 if
+/// the node does not reply.
+pub fn run(api: &Api, args: &StatusArgs) -> Exit {
+    let (json, status) = if args.wait { fetch_until_passed(api, args)? } else { fetch(api)? };
+    if args.json {
+        // Print the response unchanged, so that fields of a newer node are kept.
+        print_json(&json);
+    } else {
+        render(&status, wants_colours()).print();
+    }
+    Ok(status_of(passes(args.check, &status)))
+}
+
+/// Runs `tombolo tables`.
+pub fn tables(api: &Api) -> Exit {
+    all_tables(&api.status(STATUS_TIMEOUT)?, wants_colours()).print();
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the node's status twice: as the JSON that the node sent, and parsed.
+fn fetch(api: &Api) -> Result<(String, Status), ApiError> {
+    let json = api.status_text(STATUS_TIMEOUT)?;
+    let status = api.parsed(&json)?;
+    Ok((json, status))
+}
+
+/// Polls the node, and returns the first status that passes the check.
+///
+/// A node that does not reply ends the wait with an error. Otherwise a script would hang forever
+/// on a node that crashed during its sync. The exception is the check `alive`, where a reply is
+/// the very thing that the caller waits for.
+fn fetch_until_passed(api: &Api, args: &StatusArgs) -> Result<(String, Status), ApiError> {
+    let mut display = WaitDisplay::new(args.json);
+    loop {
+        match fetch(api) {
+            Ok((json, status)) if passes(args.check, &status) => return Ok((json, status)),
+            Ok((_, status)) => display.show_status(&status),
+            Err(error) if args.check == StatusCheck::Alive => display.show_error(&error),
+            Err(error) => return Err(error),
+        }
+        std::thread::sleep(display.poll_interval());
+    }
+}
+
+/// Returns true if a node that replied with `status` passes `check`.
+fn passes(check: StatusCheck, status: &Status) -> bool {
+    match check {
+        StatusCheck::Alive => true,
+        // A node that has not joined its cluster yet may know no table at all.
+        StatusCheck::Synced => !status.tables.is_empty() && status.tables.iter().all(is_synced),
+        StatusCheck::Healthy => {
+            matches!(status.cluster_state, ClusterState::Healthy | ClusterState::Alone)
+                && !has_fault(status)
+        }
+    }
+}
+
+/// The destination of the progress, and the lines that are currently shown there.
+enum WaitDisplay {
+    Terminal { notes: Vec<LiveLine>, bars: Vec<LiveLine> },
+    Log { previous: Vec<String> },
+    Hidden,
+}
+
+impl WaitDisplay {
+    fn new(is_json: bool) -> WaitDisplay {
+        if is_json {
+            WaitDisplay::Hidden
+        } else if terminal::is_shown() {
+            WaitDisplay::Terminal { notes: Vec::new(), bars: Vec::new() }
+        } else {
+            WaitDisplay::Log { previous: Vec::new() }
+        }
+    }
+
+    /// Returns the time to sleep before the next request for the status.
+    fn poll_interval(&self) -> Duration {
+        if matches!(self, WaitDisplay::Terminal { .. }) {
+            REDRAW_INTERVAL
+        } else {
+            WAIT_LOG_INTERVAL
+        }
+    }
+
+    /// Shows a status that does not pass the check yet.
+    fn show_status(&mut self, status: &Status) {
+        self.show(wait_notes(status), table_rows(status));
+    }
+
+    /// Shows why the last request for the status failed.
+    fn show_error(&mut self, error: &ApiError) {
+        self.show(vec![format!("waiting: {error}")], Vec::new());
+    }
+
+    fn show(&mut self, texts: Vec<String>, rows: Vec<(u64, String)>) {
+        match self {
+            WaitDisplay::Terminal { notes, bars } => {
+                // A new line is drawn at the bottom, but a new note belongs above the bars.
+                if notes.len() < texts.len() {
+                    bars.clear();
+                }
+                notes.resize_with(texts.len(), LiveLine::plain);
+                bars.resize_with(rows.len(), LiveLine::with_bar);
+                notes.iter().zip(texts).for_each(|(note, text)| note.show(text));
+                for (bar, (percent, text)) in bars.iter().zip(rows) {
+                    bar.set_percent(percent);
+                    bar.show(text);
+                }
+            }
+            WaitDisplay::Log { previous } => {
+                let mut lines = texts;
+                lines.extend(rows.into_iter().map(|(_, text)| text));
+                lines.iter().filter(|line| !previous.contains(line)).for_each(print_line);
+                *previous = lines;
+            }
+            WaitDisplay::Hidden => {}
+        }
+    }
+}
+
+/// Returns the cluster state. If there is a fault, the warnings follow, because the cluster state
+/// alone can be `healthy` while, for example, an expected node is missing.
+fn wait_notes(status: &Status) -> Vec<String> {
+    let mut notes = vec![cluster_state_line(status, false).trim_end().to_owned()];
+    if has_fault(status) {
+        notes.extend(warnings(status));
+    }
+    notes
+}
+
+/// Returns, for each table, the percentage of its records that have arrived and its line of text.
+fn table_rows(status: &Status) -> Vec<(u64, String)> {
+    let tables = sorted_tables(status);
+    let longest = tables.iter().map(|table| table.name.chars().count()).max().unwrap_or(0);
+    let width = longest.min(MAX_NAME_WIDTH);
+    let row = |table: &TableStatus| {
+        let name = shortened(&table.name, MAX_NAME_WIDTH);
+        let (state, _) = state(table);
+        (sync_percent(table), format!("{name:width$}  {state}"))
+    };
+    tables.into_iter().map(row).collect()
+}
+
+// The text of a status.
 
 /// Number of refusals shown. The log has all of them.
 const SHOWN_REFUSALS: usize = 3;
@@ -68,7 +244,7 @@ pub fn render(status: &Status, colours: bool) -> Page {
 }
 
 /// Renders the sizes and states of the tables, and their configurations.
-pub(super) fn all_tables(status: &Status, colours: bool) -> Page {
+fn all_tables(status: &Status, colours: bool) -> Page {
     let mut page = table_grid(status).render("", colours);
     if status.tables.iter().any(|table| table.hidden > 0) {
         let legend = "HIDDEN: records that readers do not see, because the node that wrote them \
@@ -85,7 +261,7 @@ pub(super) fn all_tables(status: &Status, colours: bool) -> Page {
 }
 
 /// Returns true if an operator has to act, which can be so even in the cluster state `healthy`.
-pub(super) fn has_fault(status: &Status) -> bool {
+fn has_fault(status: &Status) -> bool {
     status.strict.as_ref().is_some_and(StrictStatus::has_fault)
         || status.snapshots.as_ref().is_some_and(|snapshots| snapshots.error.is_some())
         || status.tables.iter().any(|table| table.missing_function.is_some())
@@ -169,7 +345,7 @@ pub fn cluster_state_line(status: &Status, colours: bool) -> Page {
 }
 
 /// Returns warnings for the operator about everything that needs attention.
-pub(super) fn warnings(status: &Status) -> Vec<String> {
+fn warnings(status: &Status) -> Vec<String> {
     let mut lines = outage_advice(status);
     if !status.missing.is_empty() {
         lines.push(format!("not ready: {}", status.missing.join("; ")));
@@ -517,19 +693,19 @@ fn syncs(status: &Status) -> Option<Grid<(&TableStatus, &SyncStatus)>> {
 }
 
 /// Returns the tables, sorted by name.
-pub(super) fn sorted_tables(status: &Status) -> Vec<&TableStatus> {
+fn sorted_tables(status: &Status) -> Vec<&TableStatus> {
     let mut tables: Vec<&TableStatus> = status.tables.iter().collect();
     tables.sort_by(|a, b| a.name.cmp(&b.name));
     tables
 }
 
 /// Returns true if the table is synced with every connected node and accepts writes.
-pub(super) fn is_synced(table: &TableStatus) -> bool {
+fn is_synced(table: &TableStatus) -> bool {
     table.complete && table.writable
 }
 
 /// Returns the percentage of the table's records that a sync has delivered.
-pub(super) fn sync_percent(table: &TableStatus) -> u64 {
+fn sync_percent(table: &TableStatus) -> u64 {
     if is_synced(table) {
         return 100;
     }
@@ -540,7 +716,7 @@ pub(super) fn sync_percent(table: &TableStatus) -> u64 {
 }
 
 /// Describes the table's state, for the column STATE and for the progress of `--wait`.
-pub(super) fn state(table: &TableStatus) -> (String, Tone) {
+fn state(table: &TableStatus) -> (String, Tone) {
     // Check the states in order of cause: the first that applies explains the later ones.
     if table.config_mismatch.is_some() {
         return ("config mismatch".to_owned(), Tone::Bad);
@@ -589,3 +765,6 @@ fn describe_progress(progress: &ProgressStatus) -> String {
 pub fn blocked_peers(table: &TableStatus) -> String {
     table.pending_merges.iter().map(|merge| merge.peer.as_str()).collect::<Vec<_>>().join(", ")
 }
+
+#[cfg(test)]
+mod tests;

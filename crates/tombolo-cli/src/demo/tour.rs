@@ -1,4 +1,12 @@
-//! The ten steps of `tombolo demo --tour`.
+//! `tombolo demo --tour`: a guided tour through partitions, merges and crashes.
+//!
+//! [`play`] runs the ten steps in order, and passes each the same [`Tour`].
+//!
+//! Every step checks what it prints, so the tour is also an end-to-end test. [`Tour::execute`]
+//! records each write to the table `default` in a [`History`]. [`Tour::check_equal`] then compares
+//! every key on every node with the value that the history predicts.
+//!
+//! # The steps
 //!
 //! The steps tell one story on one cluster, so each step relies on the keys and tables of the
 //! earlier ones. With three nodes, a partition separates the *left* side, n1, from the *right*
@@ -18,28 +26,268 @@
 //! | 10 | [`verify_all`] | all tables are equal on all nodes |
 //!
 //! Each step acts on the cluster, checks the result, and prints what it has measured. A step fails
-//! the tour by returning an error. To add a step, list its function in `STEPS` of the parent
-//! module.
+//! the tour by returning an error. To add a step, list its function in [`STEPS`].
+//!
+//! # The history
+//!
+//! The history is a small model that predicts the value of every key. Outside of the partition, the
+//! last change of a key wins. For a key that both sides changed during the partition, the model
+//! applies two merge rules:
+//!
+//! - Of two writes, the later one wins.
+//! - A write beats a concurrent delete, even a later one. For example, n1 overwrites `session`, and
+//!   n2 then deletes it. The delete removes only the old value that n2 had seen, so n1's value
+//!   stays.
 
-use std::thread;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use std::{fmt, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
 use tombolo_node::Status;
-use tombolo_node::status::{ClusterState, NodeState, NodeStatus, StrictStatus};
+use tombolo_node::status::{ClusterState, NodeState, NodeStatus, StrictStatus, TableStatus};
 use tombolo_server::http::view::ConflictsView;
 
-use super::history::Op;
-use super::{Tour, are_equal, default_table, print_step, table};
-use crate::client::Reply;
+use super::cluster::{Cluster, is_healthy};
+use crate::client::{Api, Client, Reply};
 use crate::conflicts;
-use crate::demo::cluster::is_healthy;
+use crate::interrupt::INTERRUPTED;
 use crate::status::cluster_state_line;
 use crate::terminal::{Page, Tone, print_line, wants_colours};
 use crate::text::{Grid, grouped, measured};
-use crate::timeouts::{TOUR_TOMBSTONE_TIMEOUT, TOUR_VERIFY_TIMEOUT};
+use crate::timeouts::{DEMO_CONDITION_TIMEOUT, TOUR_TOMBSTONE_TIMEOUT, TOUR_VERIFY_TIMEOUT};
 use crate::verify::verify;
+
+const STEPS: [(&str, Step); 10] = [
+    ("write on one node, read on all", write_and_read),
+    ("split the cluster with a network partition", cut_links),
+    ("write, overwrite and delete on both sides", write_on_both_sides),
+    ("heal", heal_partition),
+    ("kill a node and start it again", crash_and_restart),
+    ("the same partition under four conflict policies", compare_policies),
+    ("resolve a conflict by hand, and undo a merge", resolve_and_undo),
+    ("records that disappear with the node that wrote them", hide_records),
+    ("in a partition, a session stays writable while a strict lock is refused", refuse_strict_lock),
+    ("compare all nodes", verify_all),
+];
+
+/// Commands per pipeline; see [`Client::pipeline`].
+const PIPELINE_LENGTH: usize = 500;
+
+type Step = fn(&mut Tour<'_>) -> Result<()>;
+
+/// Runs all steps on a healthy cluster. Succeeds only if every step does.
+pub(super) fn play(cluster: &mut Cluster) -> ExitCode {
+    let started = Instant::now();
+    let mut tour = Tour { cluster, started, history: History::default() };
+    let colours = wants_colours();
+    for (index, (title, step)) in STEPS.iter().enumerate() {
+        let number = index + 1;
+        Page::new(colours).gap().toned(Tone::Strong, format!("{number}. {title}")).print();
+        let step_started = Instant::now();
+        if let Err(error) = step(&mut tour) {
+            let failed = format!("step {number} ({title}) failed: {error:#}");
+            let mut page = Page::new(colours);
+            failed
+                .lines()
+                .fold(&mut page, |page, line| page.toned(Tone::Bad, format!("   {line}")))
+                .print();
+            print_line(format!("   the logs are in {}", tour.cluster.folder().display()));
+            // A signal also makes the step fail, but gets a different exit status.
+            return if tour.cluster.is_interrupted() {
+                ExitCode::from(INTERRUPTED)
+            } else {
+                ExitCode::FAILURE
+            };
+        }
+        let took = format!(", {} for the step", measured(step_started.elapsed()));
+        Page::new(colours).part(Tone::Plain, "   ").part(Tone::Good, "held").line(took).print();
+    }
+    let passed = format!("all {} steps passed, {}", STEPS.len(), measured(started.elapsed()));
+    Page::new(colours).gap().toned(Tone::Good, passed).print();
+    tour.cluster.end();
+    ExitCode::SUCCESS
+}
+
+/// State shared by the steps.
+struct Tour<'a> {
+    cluster: &'a mut Cluster,
+    started: Instant,
+    history: History,
+}
+
+impl Tour<'_> {
+    fn count(&self) -> usize {
+        self.cluster.nodes().len()
+    }
+
+    fn name(&self, node: usize) -> &str {
+        &self.cluster.nodes()[node].plan.name
+    }
+
+    fn names(&self, nodes: std::ops::Range<usize>) -> String {
+        nodes.map(|node| self.name(node)).collect::<Vec<_>>().join(" ")
+    }
+
+    /// Returns the indexes of the nodes on the left and on the right side of the partition.
+    fn sides(&self) -> [std::ops::Range<usize>; 2] {
+        // With an odd number the right side is larger, as the case of `larger_side_wins` expects.
+        let half = self.count() / 2;
+        [0..half, half..self.count()]
+    }
+
+    fn redis(&self, node: usize) -> Result<Client> {
+        self.cluster.nodes()[node].redis()
+    }
+
+    fn api(&self, node: usize) -> Api {
+        self.cluster.nodes()[node].api()
+    }
+
+    /// Waits until `condition` is true for the statuses of all running nodes.
+    fn wait_until(
+        &mut self,
+        what: &str,
+        condition: impl Fn(&[Status]) -> bool,
+    ) -> Result<Duration> {
+        self.cluster.wait_until(what, DEMO_CONDITION_TIMEOUT, condition)
+    }
+
+    /// Restores all links that the tour has cut.
+    fn heal(&self) -> Result<()> {
+        self.cluster.nodes().iter().try_for_each(|node| node.inject_fault("heal"))
+    }
+
+    /// Executes `op` on `key` at `node`, and records it in the history. Returns the time it took.
+    fn execute(&mut self, node: usize, key: &str, op: Op) -> Result<Duration> {
+        self.execute_many(node, &[key.to_owned()], &op)
+    }
+
+    /// Executes `op` on each of `keys` at `node`, in pipelines. Returns the time for all.
+    fn execute_many(&mut self, node: usize, keys: &[String], op: &Op) -> Result<Duration> {
+        let mut redis = self.redis(node)?;
+        let mut took = Duration::ZERO;
+        for batch in keys.chunks(PIPELINE_LENGTH) {
+            let at = self.started.elapsed();
+            let commands: Vec<Vec<String>> = batch.iter().map(|key| op.command(key)).collect();
+            let started = Instant::now();
+            let replies = redis.pipeline(&commands);
+            // Stop the clock here, to exclude the time for checking the replies.
+            took += started.elapsed();
+            let replies = replies.with_context(|| format!("on {}", self.name(node)))?;
+            for (key, reply) in batch.iter().zip(replies) {
+                let checked = op.check(&reply);
+                checked.with_context(|| format!("{op} {key} on {}", self.name(node)))?;
+                // Record the change only after success, because a refused command changed nothing.
+                self.history.record(at, node, key, op.clone());
+            }
+        }
+        Ok(took)
+    }
+
+    /// Checks that every node holds exactly the records that the tour's history predicts. Returns
+    /// the number of values compared.
+    fn check_all_values(&self) -> Result<u64> {
+        let expected = self.history.expected();
+        let live = expected.values().filter(|value| value.is_some()).count();
+        let mut compared = 0;
+        for node in 0..self.count() {
+            let mut redis = self.redis(node)?;
+            let name = self.name(node);
+            let failed = || format!("on {name}");
+            // A surplus record shows only in the count, because no GET asks for it.
+            let size = redis.call(&["DBSIZE"]).with_context(failed)?;
+            let is_right = size == Reply::Integer(live as i64);
+            ensure!(is_right, "{name} should have {live} records; DBSIZE says {size:?}");
+            let all: Vec<(&str, Option<&str>)> = expected.iter().map(|(k, v)| (*k, *v)).collect();
+            for batch in all.chunks(PIPELINE_LENGTH) {
+                let commands: Vec<[&str; 2]> = batch.iter().map(|(key, _)| ["GET", key]).collect();
+                let replies = redis.pipeline(&commands).with_context(failed)?;
+                for ((key, value), reply) in batch.iter().zip(replies) {
+                    let right = Reply::Bulk(value.map(str::to_owned));
+                    ensure!(reply == right, "GET {key} on {name}: {reply:?}, not {right:?}");
+                    compared += 1;
+                }
+            }
+        }
+        Ok(compared)
+    }
+
+    /// Checks that all nodes have equal tables, and prints a line about it.
+    fn check_equal(&mut self) -> Result<()> {
+        // After a merge, the leader writes the resolutions of conflicts. Wait for those writes,
+        // because they change the fingerprint.
+        self.wait_until("equal tables", are_equal)?;
+        let statuses = self.cluster.statuses()?;
+        let table = statuses.first().and_then(default_table).context("there is no table")?;
+        let compared = self.check_all_values()?;
+        print_step(format!(
+            "equal on all nodes: {} records, fingerprint {:016x}; {} values are as expected",
+            grouped(table.records as u64),
+            table.fingerprint,
+            grouped(compared)
+        ));
+        Ok(())
+    }
+
+    /// Writes to a table whose changes the tour's history does not track.
+    fn put(&self, node: usize, table: &str, key: &str, value: &str) -> Result<()> {
+        // Each call opens its own connection, so SELECT does not affect other calls.
+        let commands = [vec!["SELECT", table], vec!["SET", key, value]];
+        let ok = Reply::Simple("OK".to_owned());
+        let replies = self.redis(node)?.pipeline(&commands)?;
+        let name = self.name(node);
+        ensure!(
+            replies == [ok.clone(), ok],
+            "SET {key} {value} in table {table} on {name}: {replies:?}"
+        );
+        Ok(())
+    }
+
+    /// Waits until every node reads `value`.
+    fn wait_for_value(&self, table: &str, key: &str, value: Option<&str>) -> Result<()> {
+        (0..self.count()).try_for_each(|node| self.wait_for_value_on(node, table, key, value))
+    }
+
+    fn wait_for_value_on(
+        &self,
+        node: usize,
+        table: &str,
+        key: &str,
+        value: Option<&str>,
+    ) -> Result<()> {
+        let found = self.cluster.wait_for_value(&mut self.redis(node)?, table, key, value);
+        found.with_context(|| format!("on {}", self.name(node)))
+    }
+}
+
+/// Prints an indented line of a step.
+fn print_step(line: impl AsRef<str>) {
+    print_line(format!("   {}", line.as_ref()));
+}
+
+fn table<'a>(status: &'a Status, name: &str) -> Option<&'a TableStatus> {
+    status.tables.iter().find(|table| table.name == name)
+}
+
+fn default_table(status: &Status) -> Option<&TableStatus> {
+    table(status, "default")
+}
+
+/// True if all nodes have the same number of records and the same fingerprint.
+fn are_equal(statuses: &[Status]) -> bool {
+    // The fingerprint covers all values, so it and the record count are enough to compare tables.
+    let fingerprints: Option<Vec<_>> = statuses
+        .iter()
+        .map(|status| default_table(status).map(|table| (table.records, table.fingerprint)))
+        .collect();
+    fingerprints.is_some_and(|fingerprints| fingerprints.windows(2).all(|pair| pair[0] == pair[1]))
+}
+
+// The steps.
 
 /// Records written in one pipeline.
 const INITIAL_RECORDS: usize = 1_000;
@@ -53,7 +301,7 @@ fn record_key(index: usize) -> String {
 }
 
 /// Step 1: a write gets its reply once all nodes have it, so that all can read it at once.
-pub(super) fn write_and_read(tour: &mut Tour<'_>) -> Result<()> {
+fn write_and_read(tour: &mut Tour<'_>) -> Result<()> {
     let took = tour.execute(0, "greeting", Op::Set("hello"))?;
     print_step(format!(
         "SET greeting hello on {}: acknowledged by all {} nodes in {}",
@@ -112,7 +360,7 @@ const WRITE_GAP: Duration = Duration::from_millis(20);
 const RECORDS_PER_SIDE: usize = 500;
 
 /// Step 2: cuts every link between the two sides, at both ends.
-pub(super) fn cut_links(tour: &mut Tour<'_>) -> Result<()> {
+fn cut_links(tour: &mut Tour<'_>) -> Result<()> {
     let [left, right] = tour.sides();
     let started = Instant::now();
     let noticed = partition_at(tour, right.start)?;
@@ -154,7 +402,7 @@ fn partition_at(tour: &mut Tour<'_>, right: usize) -> Result<Duration> {
 }
 
 /// Step 3: both sides write different keys and the same keys.
-pub(super) fn write_on_both_sides(tour: &mut Tour<'_>) -> Result<()> {
+fn write_on_both_sides(tour: &mut Tour<'_>) -> Result<()> {
     let [left, right] = tour.sides().map(|side| side.start);
     tour.history.start_partition(right);
     let script = [
@@ -224,7 +472,7 @@ fn check_sides_differ(tour: &Tour<'_>, left: usize, right: usize) -> Result<()> 
 }
 
 /// Step 4: the sides merge, and every key has the same value on every node.
-pub(super) fn heal_partition(tour: &mut Tour<'_>) -> Result<()> {
+fn heal_partition(tour: &mut Tour<'_>) -> Result<()> {
     let before = bytes_received(tour)?;
     tour.heal()?;
     let started = Instant::now();
@@ -300,7 +548,7 @@ fn wait_for_tombstones(tour: &mut Tour<'_>) -> Result<()> {
 const MISSED_RECORDS: usize = 200;
 
 /// Step 5: a node crashes, misses writes and a delete, and restarts with empty memory.
-pub(super) fn crash_and_restart(tour: &mut Tour<'_>) -> Result<()> {
+fn crash_and_restart(tour: &mut Tour<'_>) -> Result<()> {
     let victim = tour.count() - 1;
     let name = tour.name(victim).to_owned();
     // The new process has the name of the killed one. Only the start time tells them apart.
@@ -398,7 +646,7 @@ const POLICY_CASES: [PolicyCase; 4] = [
 
 /// Step 6: the same partition under four conflict policies, and a table that hides the records of
 /// nodes that are down.
-pub(super) fn compare_policies(tour: &mut Tour<'_>) -> Result<()> {
+fn compare_policies(tour: &mut Tour<'_>) -> Result<()> {
     create_policy_tables(tour)?;
     let owner = tour.count() - 1;
     for case in &POLICY_CASES {
@@ -476,7 +724,7 @@ const BY_TIME: &PolicyCase = &POLICY_CASES[0];
 const BY_HAND: &PolicyCase = &POLICY_CASES[1];
 
 /// Step 7: shows the conflict log, resolves a conflict, and undoes a merge.
-pub(super) fn resolve_and_undo(tour: &mut Tour<'_>) -> Result<()> {
+fn resolve_and_undo(tour: &mut Tour<'_>) -> Result<()> {
     tour.wait_until("alarm on every node", |statuses| {
         unresolved(statuses).all(|count| count == 1)
     })?;
@@ -554,7 +802,7 @@ fn undo(tour: &mut Tour<'_>) -> Result<()> {
 }
 
 /// Step 8: the records of a killed node are hidden, and removed when the node starts again.
-pub(super) fn hide_records(tour: &mut Tour<'_>) -> Result<()> {
+fn hide_records(tour: &mut Tour<'_>) -> Result<()> {
     let victim = tour.count() - 1;
     let name = tour.name(victim).to_owned();
     tour.put(0, PRESENCE, "first", "online")?;
@@ -600,7 +848,7 @@ fn presence(status: &Status) -> (usize, u64) {
 }
 
 /// Step 10: compares every table of every node by digests.
-pub(super) fn verify_all(tour: &mut Tour<'_>) -> Result<()> {
+fn verify_all(tour: &mut Tour<'_>) -> Result<()> {
     let addresses: Vec<String> =
         tour.cluster.nodes().iter().map(|node| node.plan.http.clone()).collect();
     let report = verify(&addresses, None, TOUR_VERIFY_TIMEOUT)?;
@@ -617,7 +865,7 @@ const SESSION: &str = "session:ada";
 
 /// Step 9: a node that is cut off still accepts a write to an ordered table, but refuses a lock in
 /// a strict table.
-pub(super) fn refuse_strict_lock(tour: &mut Tour<'_>) -> Result<()> {
+fn refuse_strict_lock(tour: &mut Tour<'_>) -> Result<()> {
     create_strict_table(tour)?;
     let alone = tour.name(0).to_owned();
     partition_at(tour, 1)?;
@@ -690,4 +938,234 @@ fn lock(tour: &Tour<'_>, node: usize) -> Result<Reply> {
 /// that group.
 fn strict_group_is(status: &Status, condition: impl FnOnce(&StrictStatus) -> bool) -> bool {
     status.strict.as_ref().is_some_and(condition)
+}
+
+// The history.
+
+/// A change of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Op {
+    Set(&'static str),
+    Delete,
+}
+
+impl Op {
+    /// Returns the Redis command that makes this change to `key`.
+    fn command(&self, key: &str) -> Vec<String> {
+        let arguments = match self {
+            Op::Set(value) => vec!["SET", key, value],
+            Op::Delete => vec!["DEL", key],
+        };
+        arguments.into_iter().map(str::to_owned).collect()
+    }
+
+    /// The value that the key has afterwards.
+    fn value(&self) -> Option<&'static str> {
+        match self {
+            Op::Set(value) => Some(value),
+            Op::Delete => None,
+        }
+    }
+
+    /// Checks that the reply reports success.
+    fn check(&self, reply: &Reply) -> Result<()> {
+        let right = match self {
+            Op::Set(_) => Reply::Simple("OK".to_owned()),
+            Op::Delete => Reply::Integer(1),
+        };
+        ensure!(*reply == right, "the reply is {reply:?}, not {right:?}");
+        Ok(())
+    }
+}
+
+impl fmt::Display for Op {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Op::Set(value) => write!(f, "set {value}"),
+            Op::Delete => f.write_str("delete"),
+        }
+    }
+}
+
+/// A change that the tour made.
+#[derive(Clone, Debug)]
+struct Change {
+    /// Time since the beginning of the tour at which the command was sent.
+    at: Duration,
+    node: usize,
+    key: String,
+    op: Op,
+}
+
+/// All changes, in order. The tour makes one change at a time, so this is also their order in real
+/// time, even across the partition.
+#[derive(Debug, Default)]
+struct History {
+    changes: Vec<Change>,
+    /// Indexes of the changes during the partition. `right` is the first node of the right side.
+    partition: Range<usize>,
+    right: usize,
+}
+
+/// The result of the merge for a key that was changed during the partition.
+#[derive(Debug, PartialEq, Eq)]
+struct KeyOutcome {
+    key: String,
+    /// Last change on each side, if there was one.
+    sides: [Option<String>; 2],
+    /// Present value, or `None` if the key is deleted.
+    now: Option<&'static str>,
+    why: String,
+}
+
+impl History {
+    fn record(&mut self, at: Duration, node: usize, key: &str, op: Op) {
+        self.changes.push(Change { at, node, key: key.to_owned(), op });
+    }
+
+    /// Records the start of a partition. The nodes with an index below `right` are its left side.
+    fn start_partition(&mut self, right: usize) {
+        self.right = right;
+        self.partition = self.changes.len()..self.changes.len();
+    }
+
+    /// Records the end of the partition.
+    fn end_partition(&mut self) {
+        self.partition.end = self.changes.len();
+    }
+
+    /// The expected content of each key once all nodes are equal.
+    fn expected(&self) -> BTreeMap<&str, Option<&'static str>> {
+        let contents = |changes: Range<usize>| {
+            self.changes[changes].iter().map(|change| (change.key.as_str(), change.op.value()))
+        };
+        let mut values: BTreeMap<_, _> = contents(0..self.partition.start).collect();
+        for change in &self.changes[self.partition.clone()] {
+            let (winner, _) =
+                merge_winner(self.last_of_sides(&change.key)).unwrap_or((change, None));
+            values.insert(&change.key, winner.op.value());
+        }
+        values.extend(contents(self.partition.end..self.changes.len()));
+        values
+    }
+
+    /// Returns the last change of `key` on each side of the partition.
+    fn last_of_sides(&self, key: &str) -> [Option<&Change>; 2] {
+        let changes =
+            self.changes[self.partition.clone()].iter().filter(|change| change.key == key);
+        let mut sides = [None, None];
+        changes.for_each(|change| sides[usize::from(change.node >= self.right)] = Some(change));
+        sides
+    }
+
+    /// Returns the outcome for each of `keys` that was changed during the partition. `name` maps a
+    /// node's index to its name.
+    fn outcomes(&self, keys: &[&str], name: impl Fn(usize) -> String) -> Vec<KeyOutcome> {
+        let key_outcome = |key: &&str| {
+            let sides = self.last_of_sides(key);
+            let (winner, loser) = merge_winner(sides)?;
+            let existed =
+                self.changes[..self.partition.start].iter().any(|change| change.key == *key);
+            let text = |change: &Change| {
+                format!("{} {} at {:.3} s", name(change.node), change.op, change.at.as_secs_f64())
+            };
+            Some(KeyOutcome {
+                key: (*key).to_owned(),
+                sides: sides.map(|change| change.map(text)),
+                now: winner.op.value(),
+                why: why(winner, loser, existed, &name),
+            })
+        };
+        keys.iter().filter_map(key_outcome).collect()
+    }
+}
+
+/// Returns the change that wins the merge, and the other side's change if any. `None` if neither
+/// side changed the key.
+fn merge_winner(sides: [Option<&Change>; 2]) -> Option<(&Change, Option<&Change>)> {
+    let (one, other) = match sides {
+        [Some(one), Some(other)] => (one, other),
+        [one, other] => return Some((one.or(other)?, None)),
+    };
+    // A delete removes only what its side had seen, so a write of the other side stays.
+    let rank = |change: &Change| (change.op != Op::Delete, change.at);
+    Some(if rank(one) > rank(other) { (one, Some(other)) } else { (other, Some(one)) })
+}
+
+fn why(
+    winner: &Change,
+    loser: Option<&Change>,
+    existed: bool,
+    name: impl Fn(usize) -> String,
+) -> String {
+    let by = name(winner.node);
+    // Only one side has changed the key.
+    let Some(loser) = loser else {
+        return match (&winner.op, existed) {
+            (Op::Set(_), false) => format!("only {by} wrote it, so all nodes have that value"),
+            (Op::Set(_), true) => format!("only {by} changed it, the old value does not return"),
+            (Op::Delete, _) => format!("only {by} deleted it, the old copies do not revive it"),
+        };
+    };
+    match (&winner.op, &loser.op) {
+        (Op::Set(_), Op::Set(_)) => {
+            let later = measured(winner.at.saturating_sub(loser.at));
+            format!("both wrote, {by} {later} later: the later wins")
+        }
+        (Op::Set(_), Op::Delete) => {
+            format!("{}'s delete had not seen {by}'s write: the write stays", name(loser.node))
+        }
+        (Op::Delete, _) => "both deleted it".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn history() -> History {
+        let mut history = History::default();
+        let mut at = 0;
+        let mut record = |history: &mut History, node, key: &str, op| {
+            at += 10;
+            history.record(Duration::from_millis(at), node, key, op);
+        };
+        record(&mut history, 0, "old", Op::Set("1"));
+        history.start_partition(1);
+        record(&mut history, 0, "both", Op::Set("left"));
+        record(&mut history, 1, "both", Op::Set("right"));
+        record(&mut history, 1, "old", Op::Delete);
+        record(&mut history, 1, "new", Op::Set("2"));
+        record(&mut history, 0, "new", Op::Delete);
+        history.end_partition();
+        record(&mut history, 0, "later", Op::Set("3"));
+        record(&mut history, 1, "later", Op::Delete);
+        history
+    }
+
+    #[test]
+    fn the_last_change_wins_but_a_delete_removes_only_what_it_saw() {
+        let history = history();
+        let expected: Vec<_> = history.expected().into_iter().collect();
+        let right = [("both", Some("right")), ("later", None), ("new", Some("2")), ("old", None)];
+        assert_eq!(expected, right);
+    }
+
+    #[test]
+    fn an_outcome_lists_both_changes_and_the_reason() {
+        let history = history();
+        let name = |node| format!("n{}", node + 1);
+        let outcomes = history.outcomes(&["both", "old", "new", "untouched"], name);
+        let both = KeyOutcome {
+            key: "both".into(),
+            sides: [Some("n1 set left at 0.020 s".into()), Some("n2 set right at 0.030 s".into())],
+            now: Some("right"),
+            why: "both wrote, n2 10.0 ms later: the later wins".into(),
+        };
+        assert_eq!(outcomes[0], both);
+        assert_eq!(outcomes[1].why, "only n2 deleted it, the old copies do not revive it");
+        let reason = "n1's delete had not seen n2's write: the write stays";
+        assert_eq!((outcomes[2].now, outcomes[2].why.as_str()), (Some("2"), reason));
+        assert_eq!(outcomes.len(), 3);
+    }
 }
