@@ -270,24 +270,24 @@ pub fn request(
 }
 
 /// A request, apart from its body.
-pub(super) struct Request<'a> {
-    pub(super) address: &'a str,
-    pub(super) method: &'a str,
-    pub(super) path: String,
+struct Request<'a> {
+    address: &'a str,
+    method: &'a str,
+    path: String,
     /// Time limit of each read and write, of the response's head, and of a body that is not
     /// streamed.
-    pub(super) timeout: Duration,
+    timeout: Duration,
 }
 
 impl Request<'_> {
     /// Sends the request with `length` bytes of `body`, and waits for the response.
-    pub(super) fn exchange(&self, body: impl Read, length: u64) -> io::Result<HttpResponse> {
+    fn exchange(&self, body: impl Read, length: u64) -> io::Result<HttpResponse> {
         read_response(self.send(body, length, Some(self.timeout))?)
     }
 
     /// Sends the request. If the response is a successful stream, copies it to `out`, and returns
     /// its length. Any other response is returned as the inner `Err`.
-    pub(super) fn download(&self, out: &mut dyn Write) -> io::Result<Result<u64, HttpResponse>> {
+    fn download(&self, out: &mut dyn Write) -> io::Result<Result<u64, HttpResponse>> {
         let response = self.send(io::empty(), 0, None)?;
         // The length of a backup is not known in advance, so a node uses chunked encoding.
         let is_streamed = response.headers().contains_key(header::TRANSFER_ENCODING);

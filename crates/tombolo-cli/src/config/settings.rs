@@ -287,10 +287,10 @@ settings! {
 }
 
 /// Settings whose values may contain a password, and must not appear in messages.
-pub(super) const CONFIDENTIAL: [&str; 3] = ["password", "secret", "discovery"];
+const CONFIDENTIAL: [&str; 3] = ["password", "secret", "discovery"];
 
 /// Returns the former name of a setting, which still works as a flag, a variable and a key.
-pub(super) fn alias(name: &str) -> Option<&'static str> {
+fn alias(name: &str) -> Option<&'static str> {
     match name {
         "data-dir" => Some("snapshot-dir"),
         "bootstrap" => Some("begin"),
@@ -631,12 +631,7 @@ impl Sources {
     }
 
     /// Parses the value of a setting, or its default value.
-    pub(super) fn read_or<T>(
-        &self,
-        name: &str,
-        value: &ValueType<T>,
-        default: &str,
-    ) -> Result<T, UsageError> {
+    fn read_or<T>(&self, name: &str, value: &ValueType<T>, default: &str) -> Result<T, UsageError> {
         match self.read(name, value)? {
             Some(given) => Ok(given),
             None => parse(name, &[default.to_owned()], &format!("default of `{name}`"), value),

@@ -375,7 +375,7 @@ const COUNT_SENTINELS: [&str; 3] = ["PUBSUB", "NUMSUB", "__sentinel__:hello"];
 
 /// A reason why the operator must not move the clients to Tombolo now.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub(super) enum FailoverRisk {
+enum FailoverRisk {
     #[error(
         "Sentinels watch the source. Stop all of them before CLIENT PAUSE: they would treat the \
          pause as a failure and promote a replica, whose writes would be lost"
@@ -404,7 +404,7 @@ type CheckResult = Result<(), FailoverRisk>;
 
 /// The handle of a thread that prints a warning for each new risk. Dropping the handle ends the
 /// thread.
-pub(super) struct FailoverWatch {
+struct FailoverWatch {
     requests: Sender<Sender<CheckResult>>,
     changes: Receiver<CheckResult>,
     is_safe: bool,
@@ -413,7 +413,7 @@ pub(super) struct FailoverWatch {
 impl FailoverWatch {
     /// Starts the thread, and waits for its first check, so that a warning appears before anything
     /// is written.
-    pub(super) fn start(source: Source) -> FailoverWatch {
+    fn start(source: Source) -> FailoverWatch {
         let probe = FailoverProbe { source, replicas: BTreeSet::new() };
         let (requests, received_requests) = channel();
         let (changed, changes) = channel();
@@ -424,14 +424,14 @@ impl FailoverWatch {
     }
 
     /// Checks the source and its replicas now, and waits for the result.
-    pub(super) fn check(&self) -> CheckResult {
+    fn check(&self) -> CheckResult {
         let (reply_sender, reply) = channel();
         self.requests.send(reply_sender).expect("the thread runs until this handle is dropped");
         reply.recv().expect("each request gets a reply")
     }
 
     /// Returns true if the latest check has found no risk. Does not block.
-    pub(super) fn is_safe(&mut self) -> bool {
+    fn is_safe(&mut self) -> bool {
         if let Some(result) = self.changes.try_iter().last() {
             self.is_safe = result.is_ok();
         }

@@ -906,7 +906,7 @@ impl SideEffects {
     }
 
     /// Counts one call of the command `name` by the script that began at `mark`.
-    pub(super) fn count_call(&mut self, name: &'static str, mark: SideEffectsMark) {
+    fn count_call(&mut self, name: &'static str, mark: SideEffectsMark) {
         match self.command_counts[mark.lengths[2]..].iter_mut().find(|(known, _)| known == name) {
             Some((_, calls)) => *calls += 1,
             None => self.command_counts.push((name.into(), 1)),
@@ -1016,10 +1016,10 @@ struct CommandKey<'a> {
 /// The keys of a command, with their types from before the command.
 ///
 /// Invariant: the keys are sorted and distinct, which `find` relies on.
-pub(super) struct KeysBeforeCommand<'a>(Vec<CommandKey<'a>>);
+struct KeysBeforeCommand<'a>(Vec<CommandKey<'a>>);
 
 impl<'a> KeysBeforeCommand<'a> {
-    pub(super) fn of(
+    fn of(
         txn: &mut Transaction<'_>,
         keys: impl Iterator<Item = &'a [u8]>,
     ) -> KeysBeforeCommand<'a> {
@@ -1038,7 +1038,7 @@ impl<'a> KeysBeforeCommand<'a> {
     /// Replaces the events that the command has announced by those that subscribers should get.
     /// This adds events such as `new` and `del` where Redis has them, and renames the events of the
     /// commands that implement `MOVE` and `COPY`.
-    pub(super) fn complete(mut self, txn: &mut Transaction<'_>, client: &ClientContext) {
+    fn complete(mut self, txn: &mut Transaction<'_>, client: &ClientContext) {
         let notifications = client.notifications;
         let events = txn.take_announcements();
         let events: Vec<_> = Announcement::all_in(&events)

@@ -317,18 +317,18 @@ fn decode(lua: &Lua, text: &[u8], settings: JsonSettings) -> mlua::Result<Value>
 // Decoding.
 
 /// The settings of `cjson` that affect decoding.
-pub(super) struct DecodeOptions {
+struct DecodeOptions {
     /// Maximum nesting depth of arrays and objects.
-    pub(super) max_depth: usize,
+    max_depth: usize,
     /// True if a number may begin with `+` or a superfluous zero, be hexadecimal, or be spelled
     /// `inf` or `nan`.
-    pub(super) accepts_invalid_numbers: bool,
+    accepts_invalid_numbers: bool,
     /// The metatable that each decoded array gets.
-    pub(super) array_mark: Option<Table>,
+    array_mark: Option<Table>,
 }
 
 /// Decodes `text`, which must contain exactly one value.
-pub(super) fn parse_json(lua: &Lua, text: &[u8], options: DecodeOptions) -> mlua::Result<Value> {
+fn parse_json(lua: &Lua, text: &[u8], options: DecodeOptions) -> mlua::Result<Value> {
     // As in Redis, the text ends at a zero byte.
     let end = memchr::memchr(0, text);
     if text.len() >= 2 && matches!(end, Some(0 | 1)) {

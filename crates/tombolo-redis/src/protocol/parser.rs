@@ -108,7 +108,7 @@ pub enum ProtocolError {
 /// length and the position after the line.
 // Inlined, because this runs for every argument, and a call would cost about as much as the work.
 #[inline(always)]
-pub(super) fn short_length(input: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
+fn short_length(input: &[u8], at: usize, kind: u8) -> Option<(usize, usize)> {
     let digit = |byte: u8| usize::from(byte - b'0');
     let (length, end) = match *input.get(at..)?.strip_prefix(&[kind])? {
         [a @ b'0'..=b'9', b'\r', _, ..] => (digit(a), 4),
@@ -131,7 +131,7 @@ pub(super) fn short_length(input: &[u8], at: usize, kind: u8) -> Option<(usize, 
 /// Appends the positions of the arguments to `spans`, and returns the position after the command.
 /// Returns `None` for all other input.
 #[inline]
-pub(super) fn complete_array(input: &[u8], start: usize, spans: &mut Vec<Span>) -> Option<usize> {
+fn complete_array(input: &[u8], start: usize, spans: &mut Vec<Span>) -> Option<usize> {
     let (count, mut at) = short_length(input, start, b'*').filter(|(count, _)| *count > 0)?;
     for _ in 0..count {
         let (length, argument) = short_length(input, at, b'$')?;

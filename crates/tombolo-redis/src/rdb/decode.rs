@@ -756,7 +756,7 @@ enum StoredElement<'a> {
 
 /// The encodings in which Redis packs a small collection into one string.
 #[derive(Clone, Copy)]
-pub(super) enum Packing {
+enum Packing {
     /// The form that Redis uses since version 7.0.
     Listpack,
     /// The form of earlier versions.
@@ -768,7 +768,7 @@ pub(super) enum Packing {
 }
 
 /// The elements of a small collection that are still to be read.
-pub(super) struct Packed<'a> {
+struct Packed<'a> {
     packing: Packing,
     rest: &'a [u8],
     /// Bytes of each integer of an intset.
@@ -778,7 +778,7 @@ pub(super) struct Packed<'a> {
 }
 
 impl<'a> Packed<'a> {
-    pub(super) fn new(packing: Packing, mut rest: &'a [u8]) -> Option<Packed<'a>> {
+    fn new(packing: Packing, mut rest: &'a [u8]) -> Option<Packed<'a>> {
         let mut width = 0;
         match packing {
             // Skip the header: the size in bytes, and the number of elements.
@@ -797,13 +797,13 @@ impl<'a> Packed<'a> {
         Some(Packed { packing, rest, width, is_value: false })
     }
 
-    pub(super) fn is_at_end(&self) -> bool {
+    fn is_at_end(&self) -> bool {
         self.rest.is_empty()
     }
 
     /// Reads the next element. `None` if it is damaged or missing.
     #[inline(always)]
-    pub(super) fn element(&mut self) -> Option<Element<'a>> {
+    fn element(&mut self) -> Option<Element<'a>> {
         Some(match self.stored()? {
             StoredElement::Number(number) => Bytes::digits(number),
             StoredElement::Text(text) => text.into(),
@@ -826,7 +826,7 @@ impl<'a> Packed<'a> {
 
     /// Reads the next element, which must be a number.
     #[inline]
-    pub(super) fn number(&mut self) -> Option<i64> {
+    fn number(&mut self) -> Option<i64> {
         match self.stored()? {
             StoredElement::Number(number) => Some(number),
             StoredElement::Text(text) => parse_i64(text),

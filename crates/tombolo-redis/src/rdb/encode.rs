@@ -247,7 +247,7 @@ impl ValueOutline {
 
     /// Returns true if some fields of a hash have an expiry, and the target server cannot load such
     /// expiries, so that they are left out.
-    pub(super) fn loses_expiries(&self) -> bool {
+    fn loses_expiries(&self) -> bool {
         self.first_expiry.is_some() && self.dialect.expiring_hash.is_none()
     }
 
@@ -656,7 +656,7 @@ impl Listpack {
     }
 
     /// Writes the elements of `self`, then those of `rest`, as one string.
-    pub(super) fn write_with(&self, rest: &Listpack, out: &mut Vec<u8>) {
+    fn write_with(&self, rest: &Listpack, out: &mut Vec<u8>) {
         // The header has 6 bytes, and the end has one.
         let size = 7 + self.bytes.len() + rest.bytes.len();
         write_length(out, size as u64);

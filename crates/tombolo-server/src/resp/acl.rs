@@ -505,7 +505,7 @@ pub(crate) fn user_number(name: &str, id: u64) -> u64 {
 /// node B may receive the lease of a new user before the user. The proof is the user's record:
 /// either it says `deleted`, or it has a later id than the lease.
 #[derive(Default)]
-pub(crate) struct DeletedUsers {
+struct DeletedUsers {
     /// For each user name, the id of the latest deleted user of that name. The map's key is the
     /// hash of the name, as it appears in a [`user_number`].
     latest_ids: BTreeMap<u64, u16>,
@@ -519,12 +519,12 @@ impl DeletedUsers {
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.latest_ids.is_empty()
     }
 
     /// Returns true if the user with this [number](user_number) was deleted.
-    pub(crate) fn contains(&self, number: u64) -> bool {
+    fn contains(&self, number: u64) -> bool {
         // Ids wrap around, so they are compared as serial numbers (RFC 1982).
         let covers = |latest: &u16| latest.wrapping_sub(number as u16) < 1 << 15;
         self.latest_ids.get(&(number & !ID_BITS)).is_some_and(covers)

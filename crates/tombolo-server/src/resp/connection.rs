@@ -1308,7 +1308,7 @@ thread_local! {
 ///
 /// Invariant: `start <= bytes.len()`.
 #[derive(Default)]
-pub(crate) struct ReadBuffer {
+struct ReadBuffer {
     bytes: Vec<u8>,
     /// Position of the first byte that has not been executed.
     start: usize,
@@ -1317,19 +1317,19 @@ pub(crate) struct ReadBuffer {
 }
 
 impl ReadBuffer {
-    pub(crate) fn unread(&self) -> &[u8] {
+    fn unread(&self) -> &[u8] {
         &self.bytes[self.start..]
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.start == self.bytes.len()
     }
 
-    pub(crate) fn memory_bytes(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         self.bytes.capacity()
     }
 
-    pub(crate) fn consume(&mut self, count: usize) {
+    fn consume(&mut self, count: usize) {
         self.start += count;
         debug_assert!(self.start <= self.bytes.len(), "only received bytes are consumed");
     }
@@ -1358,13 +1358,13 @@ impl ReadBuffer {
     }
 
     /// Records whether the last read filled the buffer.
-    pub(crate) fn received(&mut self) {
+    fn received(&mut self) {
         self.filled = self.bytes.len() == self.bytes.capacity();
     }
 
     /// Releases the buffer, unless much of its input has not been executed. A client that is
     /// blocked in `BRPOP jobs 0`, for example, keeps only the bytes of that command.
-    pub(crate) fn release(&mut self) {
+    fn release(&mut self) {
         let unread = self.unread().len();
         if unread > MAX_COPIED || self.bytes.capacity() == unread {
             return;
@@ -1388,13 +1388,13 @@ impl ReadBuffer {
 /// The deadline for a client that is slow to read its replies, or to finish a request. It restarts
 /// whenever [`MIN_PROGRESS_BYTES`] have been transferred.
 #[derive(Default)]
-pub(crate) struct StallTimer {
+struct StallTimer {
     moved: usize,
     deadline: Option<Instant>,
 }
 
 impl StallTimer {
-    pub(crate) fn record_transfer(&mut self, bytes: usize) {
+    fn record_transfer(&mut self, bytes: usize) {
         self.moved += bytes;
         if self.moved >= MIN_PROGRESS_BYTES {
             *self = StallTimer::default();
@@ -1402,7 +1402,7 @@ impl StallTimer {
     }
 
     /// Returns the deadline. The first call after enough progress sets it to `limit` from now.
-    pub(crate) fn deadline(&mut self, limit: Duration) -> Instant {
+    fn deadline(&mut self, limit: Duration) -> Instant {
         *self.deadline.get_or_insert_with(|| Instant::now() + limit)
     }
 }

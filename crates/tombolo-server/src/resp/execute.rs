@@ -653,7 +653,7 @@ pub(crate) async fn catch_up(
 /// Lets the leader of `table` execute a command that the server has composed itself, such as the
 /// `RESTORE` of a `MOVE`. It runs on a thread of its own, and does not queue behind blocked
 /// clients. The outer error is that of the request, and the inner one that of the command.
-pub(crate) async fn execute_at_leader(
+async fn execute_at_leader(
     session: &mut Session,
     table: &RawTable,
     args: &[&[u8]],

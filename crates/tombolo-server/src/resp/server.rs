@@ -233,7 +233,7 @@ impl ServerState {
         self.has_set_policy.load(Ordering::Relaxed)
     }
 
-    pub(super) fn mark_policy_set(&self) {
+    fn mark_policy_set(&self) {
         let was_set = self.has_set_policy.swap(true, Ordering::Relaxed);
         debug_assert!(!was_set, "the eviction policy of the settings is applied once");
     }
@@ -523,7 +523,7 @@ impl ServerState {
 
     /// Waits until this node knows whether its cluster has the table `only`, or knows all tables if
     /// `only` is `None`.
-    pub(crate) async fn look_up(&self, only: Option<&str>) -> Result<(), Failure> {
+    async fn look_up(&self, only: Option<&str>) -> Result<(), Failure> {
         self.node.wait_until_table_known(only).await.map_err(|why| match self.node.has_joined() {
             true => AdminFailure::retry_later(why).into(),
             false => Failure::Loading,
@@ -557,7 +557,7 @@ impl ServerState {
     }
 
     /// Returns the eviction policy of a database that is created now.
-    pub(crate) fn eviction_policy(&self) -> Evict {
+    fn eviction_policy(&self) -> Evict {
         self.stored_policy(POLICY).or(self.settings().maxmemory_policy).unwrap_or_default()
     }
 

@@ -82,7 +82,7 @@ impl Statistics {
     }
 
     /// Adds calls of one command, which took `time` together.
-    pub(crate) fn record_calls(&self, number: u16, calls: u64, time: Duration) {
+    fn record_calls(&self, number: u16, calls: u64, time: Duration) {
         let stats = self.of(number);
         let nanos = time.as_nanos() as u64;
         stats.calls.fetch_add(calls, Relaxed);
@@ -269,7 +269,7 @@ impl Default for SlowLog {
 impl SlowLog {
     /// True if every command has to be timed individually.
     #[inline]
-    pub(crate) fn times_every_command(&self) -> bool {
+    fn times_every_command(&self) -> bool {
         (0..PRECISE_TIMING_MICROS).contains(&self.threshold.load(Relaxed))
     }
 

@@ -407,16 +407,16 @@ const MAX_SAMPLE_STEPS: usize = 4;
 /// For a large table the figures are estimates: expired keys count until they are freed, and
 /// expiries come from a sample.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct KeyspaceStats {
-    pub(crate) keys: usize,
+struct KeyspaceStats {
+    keys: usize,
     /// Number of keys that will expire.
-    pub(crate) expires: usize,
+    expires: usize,
     /// Average remaining time to live of the expiring keys, in milliseconds.
-    pub(crate) average_ttl: u64,
+    average_ttl: u64,
 }
 
 impl KeyspaceStats {
-    pub(crate) fn of(table: &RawTable) -> KeyspaceStats {
+    fn of(table: &RawTable) -> KeyspaceStats {
         let now = unix_millis();
         let mut sample = KeyspaceStats::default();
         let mut left = 0u64;
