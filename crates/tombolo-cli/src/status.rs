@@ -41,7 +41,7 @@ use crate::client::{Api, ApiError, STATUS_TIMEOUT};
 use crate::exit::{Exit, status_of};
 use crate::terminal::{self, LiveLine, Page, Tone, print_json, print_line, wants_colours};
 use crate::text::{Grid, age, bytes, counted, grouped, measured, shortened, span};
-use crate::timeouts::{REDRAW_INTERVAL, WAIT_LOG_INTERVAL};
+use crate::timeouts::{MAX_SITE_LAG, REDRAW_INTERVAL, WAIT_LOG_INTERVAL};
 
 /// Longer table names are cut, so that the progress of a table fits on one line.
 const MAX_NAME_WIDTH: usize = 32;
@@ -195,8 +195,6 @@ fn table_rows(status: &Status) -> Vec<(u64, String)> {
 const SHOWN_REFUSALS: usize = 3;
 /// Longer lists of node names are cut.
 const MAX_NAMES_WIDTH: usize = 80;
-/// Lag above which a site is marked as behind. Network latency alone never causes so much lag.
-const MAX_SITE_LAG: Duration = Duration::from_secs(5);
 
 /// Renders the status as text, beginning with the cluster state.
 pub fn render(status: &Status, colours: bool) -> Page {

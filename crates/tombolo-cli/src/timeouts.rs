@@ -13,8 +13,8 @@
 //!   [`TARGET_REPLY_TIMEOUT`] each.
 //! - An import learns its lag by polling the source, so [`IN_SYNC_LAG`] is longer than
 //!   [`POSITION_POLL_INTERVAL`].
-//!
-//! Pauses that only pace the script of the demo are defined beside that script.
+//! - [`LAG_LOAD_DURATION`] is longer than the lag that the demo expects between its sites, and
+//!   [`MAX_SITE_LAG`] is far above it.
 
 use std::time::Duration;
 
@@ -40,6 +40,8 @@ pub(crate) const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between two frames of `tombolo top`.
 pub(crate) const TOP_INTERVAL: Duration = Duration::from_secs(1);
+/// Lag above which a site is marked as behind. Network latency alone never causes so much lag.
+pub(crate) const MAX_SITE_LAG: Duration = Duration::from_secs(5);
 
 // `tombolo serve`
 
@@ -77,6 +79,9 @@ pub(crate) const REPLICA_READ_TIMEOUT: Duration = Duration::from_millis(10);
 /// Interval between attempts to reconnect as a replica, and between repetitions of an unchanged
 /// acknowledgement.
 pub(crate) const REPLICA_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the parser of the replication stream, when it is far ahead, checks whether the
+/// main loop has caught up.
+pub(crate) const PARSER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Interval at which the source is asked for its replication offset and its time.
 pub(crate) const POSITION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which the source is checked for signs of a failover.
@@ -100,8 +105,15 @@ pub(crate) const COMPARE_RETRY_DELAYS_MS: [u64; 6] = [50, 100, 200, 400, 800, 16
 pub(crate) const TARGET_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Total time for which a failing request is retried. The error text calls it "five minutes".
 pub(crate) const TARGET_RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+/// Pause before a failed request is sent to the next node.
+pub(crate) const TARGET_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Age at which a cached reading of the cluster's clock is refreshed.
 pub(crate) const TARGET_CLOCK_MAX_AGE: Duration = Duration::from_secs(10);
+/// Accepted difference between an expiry on the source and in Tombolo. A relative expiry, such as
+/// `EXPIRE k 60`, starts later in Tombolo by the lag of the import.
+pub(crate) const EXPIRY_TOLERANCE_MS: u64 = 1000;
+/// Assumed maximum difference between the clocks of the nodes.
+pub(crate) const CLOCK_DRIFT_MS: u64 = 250;
 
 // `tombolo demo`
 
@@ -118,7 +130,18 @@ pub(crate) const DEMO_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const DEMO_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that the nodes have to shut down cleanly before they are killed.
 pub(crate) const DEMO_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which the demo checks whether a node that shuts down has exited.
+pub(crate) const DEMO_EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time for which the tour waits for tombstones to be freed. The tour continues either way.
 pub(crate) const TOUR_TOMBSTONE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which the last step of the tour waits for writes that are still replicating.
 pub(crate) const TOUR_VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between two writes of the tour to the same key, so that the printed times differ.
+pub(crate) const TOUR_WRITE_GAP: Duration = Duration::from_millis(20);
+/// Time for which a client of `--zones` writes before the lag between the sites is read.
+pub(crate) const LAG_LOAD_DURATION: Duration = Duration::from_secs(1);
+/// Pause between the commands of a loop in `--zones`, such as the writes of that client.
+pub(crate) const LAG_LOAD_PAUSE: Duration = Duration::from_millis(3);
+/// Pause after a relay between two sites has failed to accept a connection, for example for lack of
+/// file descriptors.
+pub(crate) const RELAY_ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

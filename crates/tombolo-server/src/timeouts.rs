@@ -67,6 +67,9 @@ pub(crate) const EVICTION_POLICY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often this node's settings are compared with the state of the cluster.
 pub(crate) const CONFIG_DRIFT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Seconds for which `tombolo check` lists a risky use of a table after it was last seen.
+pub(crate) const RISKY_USE_RETENTION_SECONDS: u64 = 3_600;
+
 // Accepting connections.
 
 /// Delay after `accept` has failed. An immediate retry would fail again, and spin.
@@ -117,6 +120,21 @@ pub(crate) const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// then missed a notification. The skipped write causes no event, so the task has to poll.
 pub(crate) const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The longest `CLIENT PAUSE` or `TOMBOLO PAUSE`, in milliseconds. A client that hangs must not
+/// block writers for ever.
+pub(crate) const MAX_PAUSE_MILLIS: i64 = 600_000;
+
+/// The total time for which `TOMBOLO PAUSE` may pause this node's tables, before the node's
+/// `PauseBudget` has to refill: two pauses of the maximum length.
+pub(crate) const PAUSE_BUDGET: Duration = Duration::from_millis(2 * MAX_PAUSE_MILLIS as u64);
+
+/// The length of a turn: how long a connection may run commands before it yields, in nanoseconds.
+pub(crate) const TURN_NANOS: u64 = 1_000_000;
+
+/// How often the server does its periodic work. The rates in `INFO` are counts per such interval, so
+/// it must be one second.
+pub(crate) const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
+
 // Blocking commands.
 
 /// Shortest delay before a command is retried, if it had to let blocked clients go first.
@@ -133,6 +151,9 @@ pub(crate) const MAX_WAIT_BEHIND_WAITERS: Duration = Duration::from_secs(2);
 /// queues (its *ticket*), or that locks a key for `MOVE`.
 pub(crate) const TICKET_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Delay before `MOVE` tries again to lock its key.
+pub(crate) const KEY_LOCK_RETRY_DELAY: Duration = Duration::from_millis(2);
+
 /// Longest sleep of `XREADGROUP … CLAIM` before it reads the cluster time again, which can jump.
 pub(crate) const MAX_CLAIM_SLEEP: Duration = Duration::from_secs(1);
 
@@ -147,6 +168,10 @@ pub(crate) const EVAL_CACHE_TTL: Duration = Duration::from_secs(24 * 3600);
 
 /// How long `SCRIPT LOAD` in a zonal table waits until the nodes of its own site have the script.
 pub(crate) const SCRIPT_SITE_ACK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How often a node tries to create the internal table of scripts in advance, which it does if the
+/// cluster has several sites.
+pub(crate) const SCRIPT_TABLE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 // Users.
 
@@ -164,6 +189,9 @@ pub(crate) const ACL_LOG_GROUPING_WINDOW: Duration = Duration::from_secs(60);
 /// How long the record of a deleted user is kept: 90 days. It proves the deletion to other nodes.
 pub(crate) const DELETED_USER_TTL: Duration = Duration::from_secs(90 * 24 * 3_600);
 
+/// How often a node revokes the client leases of deleted users.
+pub(crate) const LEASE_REVOCATION_INTERVAL: Duration = Duration::from_secs(1);
+
 // Failover.
 
 /// A node that loses its majority twice within this time is not offered to clients as the master
@@ -174,6 +202,14 @@ pub(crate) const FLAPPING_WINDOW: Duration = Duration::from_secs(20);
 /// lost their connection query the Sentinel meanwhile, and ioredis stops for good if the message
 /// arrives during its query.
 pub(crate) const MASTER_ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
+
+/// How often a node checks whether it can be the master. Proxies poll anyway, so it need not notice
+/// a change quickly.
+pub(crate) const MASTER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Replaces [`MASTER_CHECK_INTERVAL`] on a node that acts as a Sentinel, which pushes changes to its
+/// clients.
+pub(crate) const SENTINEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 // HTTP.
 
@@ -186,6 +222,12 @@ pub(crate) const HTTP_BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Age at which a connection is closed, so that no client occupies a slot for ever. A backup or
 /// restore that makes progress extends it.
 pub(crate) const HTTP_MAX_AGE: Duration = Duration::from_secs(300);
+
+/// Replaces [`HTTP_HEAD_TIMEOUT`] for the extra connections that are reserved for health probes.
+pub(crate) const HTTP_PROBE_HEAD_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Replaces [`HTTP_MAX_AGE`] for those connections. It is just long enough for a probe.
+pub(crate) const HTTP_PROBE_MAX_AGE: Duration = Duration::from_secs(2);
 
 /// How long the response in progress may still take when the server closes a connection.
 pub(crate) const HTTP_LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

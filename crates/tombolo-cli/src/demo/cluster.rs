@@ -22,8 +22,8 @@ use tombolo_node::status::{ClusterState, NodeState};
 use crate::client::{Api, Client, Reply};
 use crate::interrupt::Interrupt;
 use crate::timeouts::{
-    DEMO_CONDITION_TIMEOUT, DEMO_POLL_INTERVAL, DEMO_SHUTDOWN_TIMEOUT, DEMO_STATUS_TIMEOUT,
-    DEMO_WRITE_TIMEOUT,
+    DEMO_CONDITION_TIMEOUT, DEMO_EXIT_POLL_INTERVAL, DEMO_POLL_INTERVAL, DEMO_SHUTDOWN_TIMEOUT,
+    DEMO_STATUS_TIMEOUT, DEMO_WRITE_TIMEOUT,
 };
 
 /// Log lines that are shown of a node that failed.
@@ -338,7 +338,7 @@ impl NodeProcess {
         // The standard library has no wait with a time limit.
         while self.is_running() && Instant::now() < deadline {
             if self.poll_exit().is_none() {
-                std::thread::sleep(Duration::from_millis(10));
+                std::thread::sleep(DEMO_EXIT_POLL_INTERVAL);
             }
         }
         if self.is_running() {

@@ -24,7 +24,9 @@ use super::port_of;
 use crate::client::{Client, Reply};
 use crate::terminal::{Page, print_line};
 use crate::text::measured;
-use crate::timeouts::DEMO_CONDITION_TIMEOUT;
+use crate::timeouts::{
+    DEMO_CONDITION_TIMEOUT, LAG_LOAD_DURATION, LAG_LOAD_PAUSE, RELAY_ACCEPT_RETRY_DELAY,
+};
 
 const SITES: [&str; 3] = ["eu", "us", "ap"];
 /// Zones of each site. Each has one node.
@@ -35,10 +37,6 @@ const ROUND_TRIPS: [[u64; 3]; 3] = [[0, 80, 220], [80, 0, 150], [220, 150, 0]];
 const RELAY_PORT_OFFSET: u16 = 3;
 /// Writes that are timed in each site.
 const TIMED_WRITES: usize = 11;
-/// Time for which a client writes before the lag is read. Longer than the lag that is expected.
-const LAG_LOAD_DURATION: Duration = Duration::from_secs(1);
-/// Pause between the commands of a loop.
-const LAG_LOAD_PAUSE: Duration = Duration::from_millis(3);
 /// The strict table.
 const LOCKS: &str = "locks";
 const LOCK: &str = "lock:payroll";
@@ -53,9 +51,6 @@ const MAX_CHUNKS_IN_FLIGHT: usize = 256;
 /// Number of bytes at the start of a connection in which the relay looks for the dialler's name.
 /// Every `Hello` message is longer, so the relay never waits forever for an unknown dialler.
 const NAME_SEARCH_BYTES: usize = 64;
-
-/// Pause after a failed accept, which may be a lack of file descriptors.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Plans the nodes, site by site. They dial each other's relays.
 pub(super) fn plans(base_port: u16) -> Vec<NodePlan> {
@@ -278,7 +273,7 @@ pub(super) fn start_relays(relays: Vec<Relay>) -> io::Result<()> {
 async fn accept(listener: TcpListener, relay: Arc<Relay>) {
     loop {
         let Ok((dialler, _)) = listener.accept().await else {
-            sleep(ACCEPT_RETRY_DELAY).await;
+            sleep(RELAY_ACCEPT_RETRY_DELAY).await;
             continue;
         };
         // An error closes both connections. The nodes log that, and dial again.

@@ -58,7 +58,9 @@ use crate::interrupt::INTERRUPTED;
 use crate::status::cluster_state_line;
 use crate::terminal::{Page, Tone, print_line, wants_colours};
 use crate::text::{Grid, grouped, measured};
-use crate::timeouts::{DEMO_CONDITION_TIMEOUT, TOUR_TOMBSTONE_TIMEOUT, TOUR_VERIFY_TIMEOUT};
+use crate::timeouts::{
+    DEMO_CONDITION_TIMEOUT, TOUR_TOMBSTONE_TIMEOUT, TOUR_VERIFY_TIMEOUT, TOUR_WRITE_GAP,
+};
 use crate::verify::verify;
 
 const STEPS: [(&str, Step); 10] = [
@@ -354,8 +356,6 @@ const LISTED_KEYS: [&str; 10] = [
     "right-only",
 ];
 
-/// Pause between writes to the same key, so that the printed times differ.
-const WRITE_GAP: Duration = Duration::from_millis(20);
 /// Records written on each side alone.
 const RECORDS_PER_SIDE: usize = 500;
 
@@ -429,7 +429,7 @@ fn write_on_both_sides(tour: &mut Tour<'_>) -> Result<()> {
     let count = script.len();
     for (node, key, op) in script {
         slowest = slowest.max(tour.execute(node, key, op)?);
-        thread::sleep(WRITE_GAP);
+        thread::sleep(TOUR_WRITE_GAP);
     }
     print_step(format!(
         "{count} writes and deletes, none waited for the other side: slowest {}",
@@ -667,7 +667,7 @@ fn compare_policies(tour: &mut Tour<'_>) -> Result<()> {
     for case in &POLICY_CASES {
         tour.put(left, case.table, CONFLICT_KEY, case.sides[0])?;
     }
-    thread::sleep(WRITE_GAP);
+    thread::sleep(TOUR_WRITE_GAP);
     for case in &POLICY_CASES {
         tour.put(right, case.table, CONFLICT_KEY, case.sides[1])?;
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use tombolo_redis::rdb::{Entry, Item, StreamItem};
 
-use super::key::{Dump, EXPIRY_TOLERANCE_MS, ItemVisitor, Key, is_numbered};
+use super::key::{Dump, ItemVisitor, Key, is_numbered};
 use super::load::{self, library_title};
 use super::replies::{self, accepted};
 use super::source::Source;
@@ -25,7 +25,7 @@ use super::target::{MAX_BATCH_BYTES, Target};
 use crate::client::Batch;
 use crate::terminal::{Progress, Unit, print_note};
 use crate::text::grouped;
-use crate::timeouts::COMPARE_RETRY_DELAYS_MS;
+use crate::timeouts::{COMPARE_RETRY_DELAYS_MS, EXPIRY_TOLERANCE_MS};
 use crate::transfer::keys_in;
 
 /// Number of keys that are compared at once.

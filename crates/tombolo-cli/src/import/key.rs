@@ -25,6 +25,7 @@ use tombolo_redis::rdb::{self, Item, StreamItem};
 use tombolo_redis::{DATABASES, MAX_RECORD, Subject};
 
 use crate::text::{bytes, shortened};
+use crate::timeouts::{CLOCK_DRIFT_MS, EXPIRY_TOLERANCE_MS};
 
 /// Upper bound of the bytes that the record of a collection's element needs beside its key, name
 /// and value.
@@ -159,12 +160,6 @@ impl Dump {
 }
 
 // Expiries.
-
-/// Accepted difference between an expiry on the source and in Tombolo. A relative expiry, such as
-/// `EXPIRE k 60`, starts later in Tombolo by the lag of the import.
-pub(super) const EXPIRY_TOLERANCE_MS: u64 = 1000;
-/// Assumed maximum difference between the clocks of the nodes.
-const CLOCK_DRIFT_MS: u64 = 250;
 
 /// The period from a write on the source to its replay in Tombolo, in Unix milliseconds.
 #[derive(Clone, Copy)]

@@ -28,7 +28,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Weak};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, anyhow, bail};
 use tombolo_io::tls::ClientTls;
@@ -40,7 +40,8 @@ use crate::args::ImportArgs;
 use crate::client::{Batch, Client, Reply};
 use crate::terminal::print_note;
 use crate::timeouts::{
-    REPLICA_READ_TIMEOUT, REPLICA_RETRY_INTERVAL, SOURCE_CONNECT_TIMEOUT, SOURCE_REPLY_TIMEOUT,
+    PARSER_POLL_INTERVAL, REPLICA_READ_TIMEOUT, REPLICA_RETRY_INTERVAL, SOURCE_CONNECT_TIMEOUT,
+    SOURCE_REPLY_TIMEOUT,
 };
 use crate::transfer::{self, TransferError};
 use crate::usage_error::UsageError;
@@ -600,7 +601,7 @@ pub(super) fn start_parser(
                 return;
             }
             while is_far_ahead(end, &offsets) {
-                thread::sleep(Duration::from_millis(5));
+                thread::sleep(PARSER_POLL_INTERVAL);
             }
         }
     });

@@ -32,7 +32,7 @@ use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::mem::take;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context as _, anyhow, bail};
 use tombolo_redis::protocol::Command;
@@ -42,7 +42,9 @@ use super::key::{ItemVisitor, Key};
 use super::replies::{self, accepted};
 use crate::client::{Batch, Client, Reply};
 use crate::terminal::{Progress, Unit, print_note};
-use crate::timeouts::{TARGET_CLOCK_MAX_AGE, TARGET_REPLY_TIMEOUT, TARGET_RETRY_TIMEOUT};
+use crate::timeouts::{
+    TARGET_CLOCK_MAX_AGE, TARGET_REPLY_TIMEOUT, TARGET_RETRY_DELAY, TARGET_RETRY_TIMEOUT,
+};
 use crate::transfer::keys_in;
 
 /// Errors that go away when the cluster has a leader and a majority again.
@@ -160,7 +162,7 @@ impl Target {
             ));
             self.clients.clear();
             self.addresses.rotate_left(1);
-            thread::sleep(Duration::from_millis(500));
+            thread::sleep(TARGET_RETRY_DELAY);
         }
         replies
     }

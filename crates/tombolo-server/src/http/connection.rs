@@ -41,7 +41,10 @@ use super::budget::{self, BUFFER, ConnectionBudget};
 use super::state::ClientAddress;
 use crate::lock::lock;
 use crate::socket::{AcceptFailures, Socket};
-use crate::timeouts::{HTTP_HEAD_TIMEOUT, HTTP_LAST_RESPONSE_TIMEOUT, HTTP_MAX_AGE};
+use crate::timeouts::{
+    HTTP_HEAD_TIMEOUT, HTTP_LAST_RESPONSE_TIMEOUT, HTTP_MAX_AGE, HTTP_PROBE_HEAD_TIMEOUT,
+    HTTP_PROBE_MAX_AGE,
+};
 
 /// Number of extra connections beyond the limit, so that long responses cannot block health probes.
 const PROBE_CONNECTIONS: usize = 16;
@@ -65,7 +68,7 @@ const REGULAR_LIMITS: ConnectionLimits =
     ConnectionLimits { head_timeout: HTTP_HEAD_TIMEOUT, max_age: HTTP_MAX_AGE };
 /// Time limits of the [`PROBE_CONNECTIONS`] extra connections: just long enough for a health probe.
 pub(super) const PROBE_LIMITS: ConnectionLimits =
-    ConnectionLimits { head_timeout: Duration::from_millis(200), max_age: Duration::from_secs(2) };
+    ConnectionLimits { head_timeout: HTTP_PROBE_HEAD_TIMEOUT, max_age: HTTP_PROBE_MAX_AGE };
 
 /// Serves `router` on every connection until `shutdown`.
 ///

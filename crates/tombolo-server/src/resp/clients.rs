@@ -72,6 +72,7 @@ use super::acl::DEFAULT_USER;
 use super::statistics::RedactedArgs;
 use crate::lock::lock;
 use crate::time::unix_millis;
+use crate::timeouts::PAUSE_BUDGET;
 
 /// Maximum number of lines queued for one monitor. A client that falls further behind is
 /// disconnected.
@@ -598,13 +599,6 @@ impl BlockedClients {
 }
 
 // Pauses.
-
-/// The longest pause, in milliseconds. A client that hangs must not block writers for ever.
-pub(crate) const MAX_PAUSE_MILLIS: i64 = 600_000;
-
-/// The total time for which `TOMBOLO PAUSE` may pause this node's tables, before the
-/// [`PauseBudget`] has to refill: two pauses of the maximum length.
-const PAUSE_BUDGET: Duration = Duration::from_millis(2 * MAX_PAUSE_MILLIS as u64);
 
 /// The budget refills this many times more slowly than a pause spends it. A pause on any node
 /// delays the writers of all nodes, so a client must gain little by pausing the nodes in turn.

@@ -101,8 +101,8 @@ use crate::databases::SelectedTable;
 use crate::strict_tables::may_split_deletes;
 use crate::time::unix_millis;
 use crate::timeouts::{
-    MAX_CLAIM_SLEEP, MAX_WAIT_BEHIND_WAITERS, MAX_WAITER_BACKOFF, MIN_CLAIM_STANDBY_INTERVAL,
-    MIN_WAITER_BACKOFF, TICKET_REQUEST_TIMEOUT,
+    KEY_LOCK_RETRY_DELAY, MAX_CLAIM_SLEEP, MAX_WAIT_BEHIND_WAITERS, MAX_WAITER_BACKOFF,
+    MIN_CLAIM_STANDBY_INTERVAL, MIN_WAITER_BACKOFF, TICKET_REQUEST_TIMEOUT,
 };
 
 /// Units of work after which a batch releases the table's lock before its next command. A
@@ -1370,7 +1370,7 @@ async fn lock_key(session: &Session, key: &[u8]) -> Result<TicketGuard, Failure>
             )
         };
         match locked.map_err(refusal)? {
-            None => sleep(Duration::from_millis(2)).await,
+            None => sleep(KEY_LOCK_RETRY_DELAY).await,
             Some(ticket_guard) => return Ok(ticket_guard),
         }
     }

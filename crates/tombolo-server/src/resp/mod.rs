@@ -88,7 +88,8 @@ use crate::databases::{DEFAULT_TABLE, NUMBERS, SETTINGS, USERS, open};
 use crate::lock::lock;
 use crate::socket::{AcceptBacklog, AcceptFailures, Socket};
 use crate::timeouts::{
-    OPEN_RETRY_INTERVAL, SHUTDOWN_GRACE_PERIOD, STARTUP_TABLES_TIMEOUT, TCP_KEEPALIVE_IDLE,
+    HOUSEKEEPING_INTERVAL, LEASE_REVOCATION_INTERVAL, MASTER_CHECK_INTERVAL, OPEN_RETRY_INTERVAL,
+    SENTINEL_CHECK_INTERVAL, SHUTDOWN_GRACE_PERIOD, STARTUP_TABLES_TIMEOUT, TCP_KEEPALIVE_IDLE,
 };
 use acl::{AclFile, AclFileError};
 use clients::{ClientInfo, in_order};
@@ -195,7 +196,7 @@ async fn listen(
     let _following = AbortOnDropHandle::new(task::spawn(follow_cluster(Arc::clone(&server))));
     let watching = AbortOnDropHandle::new(task::spawn(watch_master(Arc::clone(&server))));
     let _creating = create_declared_tables(&server, &shutdown).await;
-    let mut seconds = tokio::time::interval(Duration::from_secs(1));
+    let mut seconds = tokio::time::interval(HOUSEKEEPING_INTERVAL);
     let mut failures = AcceptFailures::new("Redis");
     let mut backlog = AcceptBacklog::default();
     let mut totals = [0; 3];
@@ -335,7 +336,7 @@ async fn keep_revoking_leases(server: &ServerState) {
     server.joined().await;
     loop {
         server.users().revoke_leases_of_deleted(tombolo_node::Ack::Local).await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        tokio::time::sleep(LEASE_REVOCATION_INTERVAL).await;
     }
 }
 
@@ -344,10 +345,11 @@ async fn keep_revoking_leases(server: &ServerState) {
 /// also disconnects its clients, where the settings require that. Never returns; dropping the
 /// future ends the candidacy.
 async fn watch_master(server: Arc<ServerState>) {
-    // A Sentinel pushes changes to its clients, so it should notice them quickly. Proxies poll
-    // anyway, so a node without a Sentinel can wake less often.
-    let interval =
-        Duration::from_millis(if server.failover().sentinel().is_some() { 100 } else { 250 });
+    let interval = if server.failover().sentinel().is_some() {
+        SENTINEL_CHECK_INTERVAL
+    } else {
+        MASTER_CHECK_INTERVAL
+    };
     let mut candidacy = Candidacy::new(server.failover().master_choice());
     let mut fencing = Fencing::default();
     loop {

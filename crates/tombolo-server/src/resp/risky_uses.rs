@@ -20,12 +20,10 @@ use tombolo_redis::protocol::Args;
 use tombolo_redis::spec::Spec;
 
 use crate::lock::lock;
+use crate::timeouts::RISKY_USE_RETENTION_SECONDS;
 
 /// The prefix of the topics. The name of the use, a space and the name of the table follow.
 const USE_TOPICS: &str = "\0tombolo:uses ";
-
-/// Seconds for which `tombolo check` lists a [`RiskyUse`] after it was last seen.
-const USE_RETENTION_SECONDS: u64 = 3_600;
 
 /// Maximum number of risky uses that a node remembers. Each kind of use counts once per table.
 const MAX_USES: usize = 64;
@@ -186,7 +184,7 @@ impl UsageDetector {
         let now = self.second.fetch_add(1, Relaxed) + 1;
         let mut seen = lock(&self.seen);
         seen.retain(|_, (latest, subscriber)| {
-            *latest + USE_RETENTION_SECONDS > now && !subscriber.is_cut_off()
+            *latest + RISKY_USE_RETENTION_SECONDS > now && !subscriber.is_cut_off()
         });
     }
 }
@@ -267,7 +265,7 @@ mod tests {
         let uses = UsageDetector::new(&TABLE);
         for _ in 0..2 {
             uses.report(&node, "jobs", RiskyUse::Queues);
-            (1..USE_RETENTION_SECONDS).for_each(|_| uses.end_second());
+            (1..RISKY_USE_RETENTION_SECONDS).for_each(|_| uses.end_second());
             assert_eq!(risks(&node).len(), 1);
         }
         uses.end_second();

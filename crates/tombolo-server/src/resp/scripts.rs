@@ -13,7 +13,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use tombolo_data::Allowance;
 use tombolo_node::{Ack, Node, RawTable, Receipt, Subscriber, Value, cluster_time};
@@ -27,7 +27,7 @@ use super::internal_tables::{check_synced, internal_table, script_memory_limit};
 use super::libraries::{self, LoadedLibrary};
 use super::server::ServerState;
 use super::session::Session;
-use crate::timeouts::{EVAL_CACHE_TTL, SCRIPT_SITE_ACK_TIMEOUT};
+use crate::timeouts::{EVAL_CACHE_TTL, SCRIPT_SITE_ACK_TIMEOUT, SCRIPT_TABLE_RETRY_INTERVAL};
 
 /// Table of the scripts. Its keys are SHA1s in hexadecimal digits, and its values the texts.
 const SCRIPTS: &str = "tombolo:scripts";
@@ -271,7 +271,7 @@ pub(crate) async fn load(session: &mut Session, text: &[u8]) -> CommandResult {
 /// that long.
 pub(crate) async fn prepare_for_sites(node: &Node) {
     while node.site_nodes().is_none() || !node.has_joined() || table(node).await.is_err() {
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        tokio::time::sleep(SCRIPT_TABLE_RETRY_INTERVAL).await;
     }
 }
 

@@ -31,6 +31,7 @@ use tombolo_redis::{CommandTable, SideEffects};
 
 use crate::lock::lock;
 use crate::time::unix_millis;
+use crate::timeouts::TURN_NANOS;
 
 /// Maximum number of distinct error codes that are counted, as in Redis.
 const ERROR_CODES: usize = 128;
@@ -464,8 +465,6 @@ impl ServerCounters {
 
 // Measuring one connection.
 
-/// The length of a turn: how long a connection may run commands before it yields, in nanoseconds.
-const TURN_NANOS: u64 = 1_000_000;
 /// Estimated nanoseconds for any command, besides its units of work.
 const NANOS_PER_COMMAND: u64 = 500;
 /// Estimated nanoseconds for one unit of work of a transaction.

@@ -35,12 +35,13 @@ use crate::admin::{
     self, AdminFailure, DEFAULT_LIST_LIMIT, LeaseListOptions, LeaseView, MAX_LIST_LIMIT,
 };
 use crate::databases;
-use crate::resp::clients::{MAX_PAUSE_MILLIS, REFILL_FACTOR, TimedPause};
+use crate::resp::clients::{REFILL_FACTOR, TimedPause};
 use crate::resp::session::Session;
 use crate::resp::settings::Settings;
 use crate::resp::{conflict_functions, failure};
 use crate::table_spec::{self, ConfigChanges, ConfigField, TableSpec};
 use crate::time::millis;
+use crate::timeouts::MAX_PAUSE_MILLIS;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[

@@ -28,9 +28,10 @@ use tombolo_redis::protocol::{Args, Failure, ReplyBuffer, parse_i64, quoted};
 use tombolo_redis::spec::{ADMIN, CommandResult, Group, Spec, WHILE_JOINING};
 
 use super::entry::{CommandEntry, help, now};
-use crate::resp::clients::{ClientInfo, MAX_PAUSE_MILLIS, TrackingMode, Unblock};
+use crate::resp::clients::{ClientInfo, TrackingMode, Unblock};
 use crate::resp::session::tracking::{Tracking, TrackingOptions};
 use crate::resp::session::{ReplyMode, Session};
+use crate::timeouts::MAX_PAUSE_MILLIS;
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[CommandEntry] = &[
