@@ -1,7 +1,8 @@
 //! The fixed timeouts and intervals of the server.
 //!
 //! The limits that an operator can set, such as `ack_timeout` and `stall_timeout`, are in
-//! [`resp::Settings`](crate::resp::Settings). Those between nodes belong to the node itself.
+//! [`resp::RespSettings`](crate::resp::RespSettings). Those between nodes belong to the node
+//! itself.
 //!
 //! Most values are independent of each other. These are not:
 //!
@@ -131,8 +132,8 @@ pub(crate) const PAUSE_BUDGET: Duration = Duration::from_millis(2 * MAX_PAUSE_MI
 /// The length of a turn: how long a connection may run commands before it yields, in nanoseconds.
 pub(crate) const TURN_NANOS: u64 = 1_000_000;
 
-/// How often the server does its periodic work. The rates in `INFO` are counts per such interval, so
-/// it must be one second.
+/// How often the server does its periodic work. The rates in `INFO` are counts per such interval,
+/// so it must be one second.
 pub(crate) const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
 
 // Blocking commands.
@@ -207,8 +208,8 @@ pub(crate) const MASTER_ANNOUNCE_DELAY: Duration = Duration::from_millis(500);
 /// a change quickly.
 pub(crate) const MASTER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Replaces [`MASTER_CHECK_INTERVAL`] on a node that acts as a Sentinel, which pushes changes to its
-/// clients.
+/// Replaces [`MASTER_CHECK_INTERVAL`] on a node that acts as a Sentinel, which pushes changes to
+/// its clients.
 pub(crate) const SENTINEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 // HTTP.

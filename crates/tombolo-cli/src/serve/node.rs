@@ -250,7 +250,7 @@ fn spawn_servers(
         let shutdown = shutdown.clone();
         task::spawn(async move { tls.watch_files(shutdown, || {}).await });
     }
-    let resp = resp::Settings {
+    let resp = resp::RespSettings {
         password: config.password.clone().map(Into::into),
         acl_file,
         open: config.insecure,
@@ -265,7 +265,7 @@ fn spawn_servers(
         idle_timeout: config.idle_timeout,
         require_majority: config.require_majority,
         max_reply: config.max_reply,
-        ..resp::Settings::default()
+        ..resp::RespSettings::default()
     };
     let http = http::HttpSettings {
         access: http::Access {

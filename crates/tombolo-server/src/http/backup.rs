@@ -193,7 +193,7 @@ async fn assign_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool
     let node = &caller.state.node;
     let server = caller.state.settings.activity.server();
     // An application that embeds the node may have no Redis port.
-    let defaults = resp::Settings::default();
+    let defaults = resp::RespSettings::default();
     let settings = server.as_ref().map_or(&defaults, |server| server.settings());
     let owners = table_names(node);
     let mut warnings = Vec::new();

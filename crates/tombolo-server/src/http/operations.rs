@@ -67,7 +67,7 @@ pub(super) async fn create_table(
     }
     table_spec::check_free_memory(caller.node(), spec.name()).map_err(AdminFailure::from)?;
     // An application that embeds the node may have no Redis port.
-    let defaults = resp::Settings::default();
+    let defaults = resp::RespSettings::default();
     let settings = server.as_ref().map_or(&defaults, |server| server.settings());
     table_creation::create(caller.node(), settings, &spec).await?;
     table_response(&caller, &query.name)

@@ -95,7 +95,7 @@ use super::failure::{self, dropped, of_call};
 use super::scripts::{KillSignal, StoredScript, cache_script, text_of, writes};
 use super::session::Session;
 use super::session::multi::KEY_WATCH_OVERHEAD;
-use super::settings::Settings;
+use super::settings::RespSettings;
 use super::statistics::RedactedArgs;
 use crate::databases::SelectedTable;
 use crate::strict_tables::may_split_deletes;
@@ -462,7 +462,7 @@ async fn call_leader(
     table: &RawTable,
     call: tombolo_node::Call<'_>,
 ) -> Result<Arc<[u8]>, WriteError> {
-    let Settings { ack, ack_timeout, .. } = *session.server().settings();
+    let RespSettings { ack, ack_timeout, .. } = *session.server().settings();
     session.charge_memory(CALL_COPIES * call.argument.len()).or(Err(Refused::TooLarge))?;
     let result = table.call(call, ack, ack_timeout).await;
     let receipt = match &result {

@@ -28,8 +28,8 @@
 //! ([`Fencing`]):
 //! - With a Sentinel port, it disconnects its clients once, so that they look up the master again.
 //!   A former master also rejects new clients for as long as other Sentinels may still name it.
-//! - With [`require_majority`](super::Settings::require_majority), it disconnects its clients and
-//!   rejects new ones until it has a majority again.
+//! - With [`require_majority`](super::RespSettings::require_majority), it disconnects its clients
+//!   and rejects new ones until it has a majority again.
 //!
 //! Invariant: clients of the Sentinel port are never disconnected or rejected.
 

@@ -10,7 +10,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tombolo_node::{Consistency, Node, RawTable, TableConfig};
 
-use super::{Settings, run};
+use super::{RespSettings, run};
 use crate::databases::DEFAULT_TABLE;
 
 /// A record that nobody may read or change without the password. It is longer than any input, so
@@ -56,7 +56,7 @@ impl Server {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let password = password.map(Into::into);
-            let settings = Settings { password, ..Settings::default() };
+            let settings = RespSettings { password, ..RespSettings::default() };
             tokio::spawn(run(listener, None, node, settings, CancellationToken::new()));
             (address, secret)
         });

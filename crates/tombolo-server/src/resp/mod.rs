@@ -64,7 +64,7 @@ pub(crate) mod table_creation;
 
 pub use failover::{Address, SentinelPort};
 pub use server::ServerMetrics;
-pub use settings::Settings;
+pub use settings::RespSettings;
 
 use std::future::{pending, poll_fn};
 use std::io;
@@ -121,8 +121,8 @@ impl AclFile {
 /// Serves the tables of `node` to Redis clients on `listener`, until `shutdown` is cancelled.
 ///
 /// Creates the table `default`, which clients see as database 0, and the tables in
-/// [`Settings::tables`], unless they exist. From this call on, the node is not ready until all of
-/// them are open. With `sentinel`, the node also acts as a Redis Sentinel on that port, with the
+/// [`RespSettings::tables`], unless they exist. From this call on, the node is not ready until all
+/// of them are open. With `sentinel`, the node also acts as a Redis Sentinel on that port, with the
 /// same users, certificate and limits.
 ///
 /// At shutdown, connections get two seconds to finish their commands.
@@ -134,7 +134,7 @@ pub fn run(
     listener: impl Into<Listener>,
     sentinel: Option<SentinelPort>,
     node: Node,
-    settings: Settings,
+    settings: RespSettings,
     shutdown: CancellationToken,
 ) -> impl Future<Output = Result<(), CreateError>> {
     // Make the node's readiness depend on these tables now, and not when the future is first
@@ -172,7 +172,7 @@ async fn listen(
     listener: Listener,
     sentinel: Option<SentinelPort>,
     node: Node,
-    settings: Settings,
+    settings: RespSettings,
     shutdown: CancellationToken,
 ) -> Result<(), CreateError> {
     let kept = Arc::new(node.clone());
@@ -246,7 +246,7 @@ fn end_second(server: &ServerState, totals: &mut [u64; 3]) {
     server.notifier().invalidate_unserved();
 }
 
-/// Spawns a task that creates each table in [`Settings::tables`], and waits briefly until the
+/// Spawns a task that creates each table in [`RespSettings::tables`], and waits briefly until the
 /// tables exist. The server accepts no connections meanwhile, so a longer wait would lock out the
 /// operator and the clients of other tables. Dropping the result aborts the tasks.
 async fn create_declared_tables(
@@ -372,7 +372,7 @@ async fn watch_master(server: Arc<ServerState>) {
 async fn open_default(
     listeners: &Listeners,
     node: &Node,
-    settings: &Settings,
+    settings: &RespSettings,
 ) -> Result<RawTable, CreateError> {
     let evict = settings.maxmemory_policy.unwrap_or_default();
     let logged_reason = Mutex::new(None);

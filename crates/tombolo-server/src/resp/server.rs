@@ -49,7 +49,7 @@ use super::internal_tables::internal_table;
 use super::libraries::Libraries;
 use super::notify::Notifier;
 use super::risky_uses::UsageDetector;
-use super::settings::{IgnoredSettings, Settings};
+use super::settings::{IgnoredSettings, RespSettings};
 use super::statistics::{ServerCounters, Statistics};
 use super::table_creation::PendingTables;
 use crate::admin::{AdminFailure, check_not_strict};
@@ -76,7 +76,7 @@ const MAX_EXPORTS: usize = 4;
 pub(crate) struct ServerState {
     node: Node,
     commands: &'static CommandTable,
-    settings: Settings,
+    settings: RespSettings,
     ignored_settings: IgnoredSettings,
     run: RunInfo,
 
@@ -118,7 +118,7 @@ impl ServerState {
         node: Node,
         commands: &'static CommandTable,
         first_table: RawTable,
-        settings: Settings,
+        settings: RespSettings,
         port: u16,
         sentinel: Option<Sentinel>,
         wait_queues: Arc<WaitQueues>,
@@ -164,7 +164,7 @@ impl ServerState {
     }
 
     #[inline]
-    pub(crate) fn settings(&self) -> &Settings {
+    pub(crate) fn settings(&self) -> &RespSettings {
         &self.settings
     }
 
@@ -690,7 +690,7 @@ pub(crate) fn random_id() -> String {
 
 /// Gives the HTTP interface access to the clients, counters and slow log of a Redis server.
 ///
-/// Create one, and put it into both [`resp::Settings`](super::Settings) and
+/// Create one, and put it into both [`resp::RespSettings`](super::RespSettings) and
 /// [`http::HttpSettings`](crate::http::HttpSettings). It reads the counters that `INFO` uses, so it
 /// adds nothing to the cost of a command.
 #[derive(Default)]

@@ -1,8 +1,8 @@
 //! The options of the Redis server, and the Redis options that it accepts without effect.
 //!
-//! The caller of [`run`](super::run) fills in [`Settings`]. They belong to one node, so for example
-//! nodes A and B can have different values of `ack`. Some apply only when something is created,
-//! such as `consistency` and `tables`; `config_drift` warns if the cluster overrides them.
+//! The caller of [`run`](super::run) fills in [`RespSettings`]. They belong to one node, so for
+//! example nodes A and B can have different values of `ack`. Some apply only when something is
+//! created, such as `consistency` and `tables`; `config_drift` warns if the cluster overrides them.
 //!
 //! [`IgnoredSettings`] exists for tools that set an option such as `hash-max-listpack-entries`, and
 //! fail unless they can read the value back.
@@ -22,7 +22,7 @@ use crate::table_spec::TableSpec;
 
 /// The options of the Redis server.
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct RespSettings {
     /// The password of the user `default`. Without one, every client on this machine has full
     /// access, unless that user was changed. Default: none.
     pub password: Option<Password>,
@@ -86,7 +86,7 @@ pub struct Settings {
     pub refusals: Arc<AclLog>,
 }
 
-impl Settings {
+impl RespSettings {
     /// Returns the consistency mode with which this node creates a numbered database.
     pub(crate) fn consistency_of(&self, number: u8) -> Consistency {
         if self.strict_databases.contains(&number) { Consistency::Strict } else { self.consistency }
@@ -108,9 +108,9 @@ impl Settings {
     }
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for RespSettings {
+    fn default() -> RespSettings {
+        RespSettings {
             password: None,
             acl_file: None,
             open: false,

@@ -47,7 +47,7 @@ use tombolo_redis::protocol::Failure;
 
 use super::conflict_functions;
 use super::internal_tables::save;
-use super::settings::Settings;
+use super::settings::RespSettings;
 use crate::admin::{AdminFailure, check_not_strict};
 use crate::databases::{
     NUMBERS, default_name, is_placeholder, knows_numbers, table_name, wait_for_numbers,
@@ -71,7 +71,7 @@ const JOINING: &str = "this node is joining its cluster";
 /// user's permissions and the free memory.
 pub(crate) async fn create(
     node: &Node,
-    settings: &Settings,
+    settings: &RespSettings,
     spec: &TableSpec,
 ) -> Result<(), AdminFailure> {
     let first = prepared(node, spec).await?;
@@ -100,7 +100,7 @@ async fn prepared(node: &Node, spec: &TableSpec) -> Result<TableConfig, AdminFai
 /// Does the same as [`create`] for a configuration whose conflict policy is already prepared.
 pub(crate) async fn create_exactly(
     node: &Node,
-    settings: &Settings,
+    settings: &RespSettings,
     name: &str,
     config: &TableConfig,
     number: Option<u8>,
@@ -151,7 +151,7 @@ enum WantedNumber {
 /// The arguments of one create.
 struct CreateRequest<'a> {
     node: &'a Node,
-    settings: &'a Settings,
+    settings: &'a RespSettings,
     name: &'a str,
     config: &'a TableConfig,
 }
@@ -268,7 +268,7 @@ fn taken(number: u8, owner: &str) -> AdminFailure {
 /// has its own task, so that a strict table without a majority delays no other table.
 pub(super) async fn create_declared(
     node: &Node,
-    settings: &Settings,
+    settings: &RespSettings,
     pending: &PendingTables,
     spec: &TableSpec,
 ) {
@@ -303,7 +303,7 @@ pub(super) async fn create_declared(
 
 async fn try_create(
     node: &Node,
-    settings: &Settings,
+    settings: &RespSettings,
     spec: &TableSpec,
 ) -> Result<(), AdminFailure> {
     let name = spec.name();

@@ -17,7 +17,7 @@ use crate::support::{
 };
 use serde_json::{Value, json};
 use socket2::{Domain, Socket, Type};
-use tombolo_server::resp::{Settings, acl::AclFile};
+use tombolo_server::resp::{RespSettings, acl::AclFile};
 
 /// An ACL file that is deleted at the end of the test.
 struct File(PathBuf);
@@ -29,8 +29,8 @@ impl File {
         File(path)
     }
 
-    fn settings(&self) -> Settings {
-        Settings { acl_file: Some(AclFile::open(&self.0).unwrap()), ..Settings::default() }
+    fn settings(&self) -> RespSettings {
+        RespSettings { acl_file: Some(AclFile::open(&self.0).unwrap()), ..RespSettings::default() }
     }
 }
 
@@ -212,9 +212,9 @@ fn scripts_have_the_permissions_of_their_caller_on_every_node() {
 
 #[test]
 fn three_nodes_have_the_same_users() {
-    let one = Server::start(Settings::default());
-    let two = Server::named("n2", &[&one], Settings::default(), false);
-    let three = Server::named("n3", &[&one], Settings::default(), false);
+    let one = Server::start(RespSettings::default());
+    let two = Server::named("n2", &[&one], RespSettings::default(), false);
+    let three = Server::named("n3", &[&one], RespSettings::default(), false);
     let servers = [one, two, three];
     wait_until_healthy(&servers);
     let mut admin = servers[0].connect();
@@ -308,7 +308,7 @@ fn the_file_counts_until_a_user_is_changed() {
 
 #[test]
 fn the_password_of_the_configuration_stays_that_of_the_default_user() {
-    let settings = Settings { password: Some("secret".into()), ..Settings::default() };
+    let settings = RespSettings { password: Some("secret".into()), ..RespSettings::default() };
     let server = Server::start(settings);
     let mut admin = server.connect();
     admin.ask("acl whoami", "-NOAUTH Authentication required.|");
@@ -355,7 +355,7 @@ fn users_without_a_password_serve_only_this_machine() {
     outside.refused("auth default any", &["WRONGPASS"]);
     outside.refused("auth guest any", &["WRONGPASS"]);
     outside.ask("auth shop word", "+OK|");
-    let open = Server::start(Settings { open: true, ..Settings::default() });
+    let open = Server::start(RespSettings { open: true, ..RespSettings::default() });
     connect_from_outside(&open).ask("get a", "$-1|");
 }
 

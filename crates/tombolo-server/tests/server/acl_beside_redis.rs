@@ -17,7 +17,7 @@ use proptest::{
     sample::select,
     test_runner::{Config, RngSeed, TestRunner},
 };
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 /// Commands of the administrator, with placeholders.
 const CHANGES: &[&str] = &[
@@ -241,7 +241,7 @@ fn users_have_the_permissions_that_redis_gives_them() {
         return;
     }
     let redis = Redis::start();
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let config = Config {
         cases: 40,
         rng_seed: RngSeed::Fixed(7),
@@ -275,7 +275,7 @@ fn every_command_is_in_the_categories_of_redis() {
         return;
     }
     let redis = Redis::start();
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut model = redis.connect();
     let mut node = server.connect();
     let words = |client: &mut Client, command: &str| {
@@ -304,7 +304,7 @@ fn every_command_needs_the_permissions_on_keys_that_redis_requires() {
         return;
     }
     let redis = Redis::start();
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut both = [redis.connect(), server.connect()];
     let listed = both.each_mut().map(|client| client.call("command list"));
     let known = listed[1].as_array().unwrap();

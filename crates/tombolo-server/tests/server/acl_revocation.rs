@@ -2,12 +2,12 @@
 
 use crate::support::{Client, Server, cut, heal, pair, until, web::request};
 use serde_json::json;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 /// Starts a server with the user `ada`. Returns it with an administrator and with `ada`.
 fn with_user(rules: &str) -> (Server, Client, Client) {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut admin = server.connect();
     admin.ask(&format!("acl setuser ada on >pw {rules}"), "+OK|");
     let ada = server.connect_as("ada", "pw");
@@ -65,7 +65,8 @@ fn a_user_that_is_created_again_keeps_no_connection_of_the_old_one() {
 
 #[apply(simulated)]
 fn no_command_pretends_to_revoke_the_configured_password() {
-    let server = Server::start(Settings { password: Some("old".into()), ..Settings::default() });
+    let server =
+        Server::start(RespSettings { password: Some("old".into()), ..RespSettings::default() });
     let mut admin = server.connect_as("default", "old");
     for rules in ["resetpass >new", "<old", "reset on >new +@all"] {
         admin.refused(&format!("acl setuser default {rules}"), &["would stay valid"]);

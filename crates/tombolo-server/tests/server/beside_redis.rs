@@ -22,7 +22,7 @@ use proptest::{
     sample::select,
     test_runner::{Config, RngSeed, TestRunner},
 };
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 /// Commands with placeholders: a key, a value, a number, a float, a time in the far future, and an
 /// option of SET. Times that are relative to now would differ by some milliseconds.
@@ -254,9 +254,9 @@ fn compare_all(commands: &'static [&str]) {
         return;
     }
     let redis = Redis::start();
-    let one = Server::start(Settings::default());
-    let two = Server::named("n2", &[&one], Settings::default(), false);
-    let three = Server::named("n3", &[&one], Settings::default(), false);
+    let one = Server::start(RespSettings::default());
+    let two = Server::named("n2", &[&one], RespSettings::default(), false);
+    let three = Server::named("n3", &[&one], RespSettings::default(), false);
     let servers = [one, two, three];
     wait_until_healthy(&servers);
     compare(&redis, &servers, commands, 100);
@@ -269,7 +269,7 @@ fn a_strict_database_replies_as_redis_does() {
     }
     let redis = Redis::start();
     let dir = tempfile::tempdir().unwrap();
-    let servers = strict_trio(dir.path(), Settings::default());
+    let servers = strict_trio(dir.path(), RespSettings::default());
     for commands in [STRINGS, MIXED, HASHES, SETS, SORTED_SETS, LISTS, BITS, TRANSACTIONS] {
         compare(&redis, &servers, commands, 2);
     }
@@ -316,7 +316,7 @@ fn an_approximate_trim_leaves_as_many_entries_as_in_redis() {
         return;
     }
     let redis = Redis::start();
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut clients = [redis.connect(), server.connect()];
     let mut compare = |line: String| {
         let [there, here] = clients.each_mut().map(|client| client.call(&line));
@@ -354,7 +354,7 @@ fn a_dump_goes_to_redis_and_comes_back() {
         return;
     }
     let redis = Redis::start();
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut there = redis.connect();
     let mut here = server.connect();
     // Redis compresses long values in its dumps.
@@ -371,7 +371,7 @@ fn a_dump_of_any_type_goes_to_redis_and_comes_back() {
         return;
     }
     let redis = Redis::start();
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut there = redis.connect();
     let mut here = server.connect();
     // From 512 elements on at the latest, Redis uses another encoding for each type.

@@ -6,7 +6,7 @@
 
 use crate::support::{Client, Server, pair, until};
 use serde_json::{Value, json};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 /// Connects a RESP3 client, and turns tracking on with these options.
@@ -57,7 +57,7 @@ fn a_noloop_client_of_a_follower_is_notified_only_of_the_writes_of_others() {
 
 #[apply(simulated)]
 fn a_client_is_notified_of_a_key_in_a_table_that_was_created_anew() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut other = server.connect();
     other.ask("tombolo create rooms", "+OK|");
     other.ask("select rooms", "+OK|");
@@ -76,7 +76,7 @@ fn a_client_is_notified_of_a_key_in_a_table_that_was_created_anew() {
 
 #[apply(simulated)]
 fn the_client_chooses_what_it_caches() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut other = server.connect();
     other.ask("mset a 1 b 1", "+OK|");
     let mut opt_in = tracking(&server, "optin");
@@ -97,7 +97,7 @@ fn the_client_chooses_what_it_caches() {
 
 #[apply(simulated)]
 fn every_way_to_read_counts() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut other = server.connect();
     let mut client = tracking(&server, "optin");
     let reads: [&[&str]; 6] = [
@@ -120,7 +120,7 @@ fn every_way_to_read_counts() {
 
 #[apply(simulated)]
 fn a_client_can_ignore_its_own_writes() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut other = server.connect();
     let mut own = tracking(&server, "noloop");
     let mut all = tracking(&server, "bcast noloop prefix k: prefix l:");
@@ -139,7 +139,7 @@ fn a_client_can_ignore_its_own_writes() {
 
 #[apply(simulated)]
 fn a_client_is_notified_of_a_key_that_it_has_read_in_a_transaction() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = tracking(&server, "");
     client.ask("multi", "+OK|");
     client.ask("get a", "+QUEUED|");
@@ -150,7 +150,7 @@ fn a_client_is_notified_of_a_key_that_it_has_read_in_a_transaction() {
 
 #[apply(simulated)]
 fn all_keys_of_one_write_are_invalidated_in_one_message_for_each_prefix() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut other = server.connect();
     let mut client = tracking(&server, "");
     client.ask("get k:h", "_|");
@@ -169,7 +169,7 @@ fn all_keys_of_one_write_are_invalidated_in_one_message_for_each_prefix() {
 
 #[apply(simulated)]
 fn a_client_is_notified_of_keys_that_are_forgotten_to_free_memory() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut other = server.connect();
     let mut client = tracking(&server, "");
     client.ask("mget a b c", "*3|_|_|_|");
@@ -185,7 +185,7 @@ fn a_client_is_notified_of_keys_that_are_forgotten_to_free_memory() {
 
 #[apply(simulated)]
 fn a_client_of_resp2_is_notified_on_another_connection() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut target = server.connect();
     let id = target.call("client id");
     target.call("subscribe __redis__:invalidate");
@@ -207,7 +207,7 @@ fn a_client_of_resp2_is_notified_on_another_connection() {
 
 #[apply(simulated)]
 fn a_client_learns_that_its_redirect_target_is_gone() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut target = server.connect();
     let id = target.call("client id");
     let mut client = tracking(&server, &format!("redirect {id}"));
@@ -220,7 +220,7 @@ fn a_client_learns_that_its_redirect_target_is_gone() {
 
 #[apply(simulated)]
 fn options_are_those_of_redis() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = tracking(&server, "bcast prefix a noloop");
     let flags = json!(["on", "bcast", "noloop"]);
     let info = json!({ "flags": flags, "redirect": 0, "prefixes": ["a"] });
@@ -325,7 +325,7 @@ fn a_reply_follows_the_invalidations_of_all_writes_that_its_command_has_seen() {
 
 #[apply(simulated)]
 fn in_a_pipeline_the_invalidation_of_an_own_write_lies_between_two_replies() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = tracking(&server, "");
     client.ask("get a\r\nset a 1\r\nget b", &format!("_|+OK|{}_|", stale("a")));
     client.ask("multi\r\nset b 1\r\nexec", &format!("+OK|+QUEUED|*1|+OK|{}", stale("b")));
@@ -334,7 +334,7 @@ fn in_a_pipeline_the_invalidation_of_an_own_write_lies_between_two_replies() {
 
 #[apply(simulated)]
 fn in_broadcast_mode_a_flush_of_the_cache_also_follows_a_reply_with_an_old_value() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     server.connect().ask("set a old", "+OK|");
     let mut client = tracking(&server, "bcast");
     // So many keys change that one flush replaces their invalidations.
@@ -391,7 +391,7 @@ fn a_client_can_ignore_the_write_of_its_own_script() {
 
 #[apply(simulated)]
 fn a_flush_in_a_transaction_invalidates_everything() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut other = server.connect();
     let mut client = tracking(&server, "");
     other.ask("set k 1", "+OK|");

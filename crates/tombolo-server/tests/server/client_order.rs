@@ -8,14 +8,14 @@
 use std::{thread, time::Duration};
 
 use serde_json::{Value, json};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::{Client, Server, pair, server, strict_trio, trio, until};
 
 fn in_both_kinds(test: impl Fn(&[Server; 3])) {
     let dir = tempfile::tempdir().unwrap();
-    for servers in [trio(), strict_trio(dir.path(), Settings::default())] {
+    for servers in [trio(), strict_trio(dir.path(), RespSettings::default())] {
         for server in &servers {
             until("the table is loaded", || server.connect().call("dbsize").is_number());
         }

@@ -7,7 +7,7 @@
 use crate::support::{Client, Server, cut, heal, pair, until, wait_until_healthy, web};
 use serde_json::{Value, json};
 use tombolo_node::Ack;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 /// Starts two nodes with a table `t`. Returns them with one RESP3 client each, which has selected
@@ -255,7 +255,8 @@ fn receipts_and_waits_name_the_peers_with_a_write() {
 #[apply(simulated)]
 fn a_resolution_is_acknowledged_like_any_write() {
     let timeout = std::time::Duration::from_millis(100);
-    let settings = Settings { ack: Ack::Count(2), ack_timeout: timeout, ..Settings::default() };
+    let settings =
+        RespSettings { ack: Ack::Count(2), ack_timeout: timeout, ..RespSettings::default() };
     let server = Server::start(settings);
     let mut client = server.connect();
     client.ask("tombolo create t", "+OK|");

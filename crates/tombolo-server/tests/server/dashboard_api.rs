@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::support::{Server, cut, heal, pair, until, wait_until_healthy, web};
 use serde_json::{Value, json};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use web::{get, post, refused};
 
 /// A stream of server-sent events.
@@ -52,7 +52,7 @@ fn set(server: &Server, table: &str, key: &str, value: &str) {
 
 #[test]
 fn the_page_is_served_with_a_policy_that_allows_nothing_else() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     for path in ["/", "/dashboard.js", "/dashboard.css"] {
         let mut stream = TcpStream::connect(server.http).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\nHost: {}\r\n\r\n", server.http).unwrap();
@@ -96,7 +96,7 @@ fn the_live_status_begins_with_everything_and_goes_on_with_changes() {
 
 #[test]
 fn collections_are_shown_with_their_type_and_elements() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     for command in ["hset h f 1", "zadd z 1.5 m", "sadd s m", "rpush l b a", "incr n", "incr n"] {
         assert!(client.call(command).is_number(), "{command}");
@@ -130,7 +130,7 @@ fn collections_are_shown_with_their_type_and_elements() {
 
 #[test]
 fn records_of_every_kind_are_found_by_a_pattern() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     for kind in ["set", "ordered_set", "bag"] {
         table(&server, kind, kind);
         for number in 0..250 {
@@ -176,7 +176,7 @@ fn records_of_every_kind_are_found_by_a_pattern() {
 
 #[test]
 fn a_watch_reports_every_change_once_also_over_several_streams() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     set(&server, "default", "room:1", "chess");
     set(&server, "default", "user:1", "ada");
     let path = "/api/v1/watch?table=default&match=room:*";

@@ -10,7 +10,7 @@ use crate::support::{
     Client, Server, cut, has_only_strings, heal, pair, until, wait_until_healthy,
 };
 use serde_json::{Value, json};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 /// Two nodes on different sides of a partition, with a client for each.
 struct Split {
@@ -151,7 +151,7 @@ fn a_string_wins_over_elements_and_a_delete_ends_both() {
 
 #[test]
 fn types_do_not_mix() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     let wrong = "WRONGTYPE Operation against a key holding the wrong kind of value";
     for command in ["hset k f 1", "sadd k m", "zadd k 1 m", "rpush k e"] {
@@ -176,7 +176,7 @@ fn types_do_not_mix() {
 
 #[test]
 fn a_list_that_is_rotated_keeps_its_expiry() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     accepted(&mut client, "rpush k e");
     accepted(&mut client, "expireat k 32503680000");
@@ -188,7 +188,7 @@ fn a_list_that_is_rotated_keeps_its_expiry() {
 
 #[test]
 fn no_random_field_has_expired() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     accepted(&mut client, "hset k old 1 new 2");
     accepted(&mut client, "hpexpire k 1 fields 1 old");
@@ -224,7 +224,7 @@ fn fields_are_read_and_written_together_with_their_expiry() {
 
 #[test]
 fn no_option_writes_to_a_reserved_key() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     accepted(&mut client, "geoadd k 1 1 m");
     for command in ["georadius k 1 1 9 km", "georadiusbymember k m 9 km", "sort k alpha"] {
@@ -235,7 +235,7 @@ fn no_option_writes_to_a_reserved_key() {
 
 #[test]
 fn nothing_is_left_of_expired_collections_in_any_table() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.ask("tombolo create sessions policy newest", "+OK|");
     for table in ["0", "sessions"] {
@@ -280,7 +280,7 @@ fn each_element_goes_to_one_waiting_client() {
 
 #[test]
 fn an_element_is_not_lost_to_a_client_that_has_gone() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut gone = server.connect();
     gone.send("blpop l 0\r\n");
     until_blocked(&server, 1);
@@ -353,7 +353,7 @@ fn a_number_that_is_set_and_increased_is_a_string() {
 
 #[test]
 fn another_client_can_end_a_wait() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut waiting = server.connect();
     let mut other = server.connect();
     let id = waiting.call("client id").as_u64().unwrap();
@@ -417,7 +417,7 @@ fn fill(client: &mut Client, key: &str) {
 
 #[test]
 fn a_large_collection_is_deleted_entirely() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     fill(&mut client, "large");
     client.ask("set small 1", "+OK|");
@@ -454,7 +454,7 @@ fn large_collections_are_copied_moved_and_replaced_entirely() {
 
 #[test]
 fn clients_of_the_node_see_no_part_of_a_large_rename() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     let mut reader = server.connect();
     fill(&mut client, "from");
@@ -470,7 +470,7 @@ fn clients_of_the_node_see_no_part_of_a_large_rename() {
 
 #[test]
 fn a_waiting_pop_gets_the_end_of_a_large_list_that_is_renamed() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     let mut waiter = server.connect();
     for number in 0..600 {
@@ -517,7 +517,7 @@ fn a_large_collection_that_loses_its_key_is_dropped() {
 
 #[test]
 fn collections_are_only_in_tables_that_can_read_them() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.ask("hset h f 1", ":1|");
     client.refused("tombolo alter default ttl 900000", &["has hashes", "delete them first"]);
@@ -548,7 +548,7 @@ fn a_job_is_claimed_by_one_client() {
 
 #[test]
 fn commands_that_wait_learn_that_their_table_was_dropped() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let [mut admin, mut popper, mut writer] = [(); 3].map(|()| server.connect());
     popper.ask("select 3", "+OK|");
     popper.send("blpop jobs 0\r\n");
@@ -562,7 +562,7 @@ fn commands_that_wait_learn_that_their_table_was_dropped() {
 
 #[test]
 fn the_tables_of_the_server_cannot_be_dropped() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.ask("tombolo create locks index 7", "+OK|");
     client.refused("tombolo drop tombolo:databases", &["an internal table of the server"]);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tombolo_io::task;
 use tombolo_node::{Ack, Consistency};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::{Fleet, retry_until_ok};
@@ -34,9 +34,9 @@ fn first_byte(client: &mut Client) -> Option<u8> {
 #[apply(simulated)]
 fn connections_follow_a_number_that_they_have_only_selected() {
     let defaults = [
-        Settings::default(),
-        Settings { ack: Ack::Local, ..Settings::default() },
-        Settings { strict_databases: vec![4], ..Settings::default() },
+        RespSettings::default(),
+        RespSettings { ack: Ack::Local, ..RespSettings::default() },
+        RespSettings { strict_databases: vec![4], ..RespSettings::default() },
     ];
     let [ordered, local, strict] = defaults;
     let cases =
@@ -62,7 +62,7 @@ fn connections_follow_a_number_that_they_have_only_selected() {
 
 #[apply(simulated)]
 fn a_table_that_merges_takes_the_number_of_an_unwritten_strict_database() {
-    let settings = Settings { consistency: Consistency::Strict, ..Settings::default() };
+    let settings = RespSettings { consistency: Consistency::Strict, ..RespSettings::default() };
     let dir = tempfile::tempdir().unwrap();
     let servers = crate::support::strict_trio(dir.path(), settings);
     let mut client = servers[1].connect();

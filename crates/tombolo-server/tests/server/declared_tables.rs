@@ -9,7 +9,7 @@ use std::io::Read;
 use serde_json::{Value, json};
 use tombolo_node::{Consistency, Evict, Kind, OwnerDown, Policy, TableConfig};
 use tombolo_server::TableSpec;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::backups::backup;
@@ -32,8 +32,8 @@ fn locks() -> TableSpec {
     spec("locks", TableConfig::database(Consistency::Strict), 7)
 }
 
-fn declaring(tables: impl Into<Vec<TableSpec>>) -> Settings {
-    Settings { tables: tables.into(), ..Settings::default() }
+fn declaring(tables: impl Into<Vec<TableSpec>>) -> RespSettings {
+    RespSettings { tables: tables.into(), ..RespSettings::default() }
 }
 
 fn config(fleet: &Fleet, node: &str, table: &str) -> TableConfig {
@@ -158,7 +158,7 @@ fn a_dropped_table_is_created_again_at_the_next_start() {
 fn a_declared_table_keeps_its_eviction_policy() {
     let cache =
         spec("cache", TableConfig { evict: Evict::VolatileTtl, ..TableConfig::default() }, 2);
-    let settings = Settings { maxmemory_policy: Some(Evict::AllKeysLru), ..declaring([cache]) };
+    let settings = RespSettings { maxmemory_policy: Some(Evict::AllKeysLru), ..declaring([cache]) };
     let mut fleet = Fleet::with("n1", settings);
     fleet.database("n1", 2);
     fleet.stop("n1");

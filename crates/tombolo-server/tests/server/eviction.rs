@@ -4,7 +4,7 @@ use crate::support::{Client, Server, cut, heal, pair, trio, until, wait_until_he
 use std::time::Duration;
 use tombolo_io::task;
 use tombolo_node::Evict;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 fn policy(server: &Server, database: &str) -> String {
@@ -20,7 +20,7 @@ fn the_policy_covers_every_numbered_database_on_every_node() {
     let mut client = one.connect();
     client.ask("tombolo create named\r\ntombolo create five index 5", "+OK|+OK|");
     client.ask("select 1\r\nconfig set maxmemory-policy allkeys-lfu", "+OK|+OK|");
-    let three = Server::named("n3", &[&one], Settings::default(), false);
+    let three = Server::named("n3", &[&one], RespSettings::default(), false);
     let servers = [one, two, three];
     wait_until_healthy(&servers);
     for (server, unused) in servers.iter().zip(["7", "8", "9"]) {
@@ -48,8 +48,8 @@ fn a_database_that_was_first_used_during_a_partition_gets_the_policy() {
 
 #[test]
 fn a_policy_at_the_start_applies_once() {
-    let with = |evict| Settings { maxmemory_policy: Some(evict), ..Settings::default() };
-    let one = Server::named("n1", &[], Settings::default(), false);
+    let with = |evict| RespSettings { maxmemory_policy: Some(evict), ..RespSettings::default() };
+    let one = Server::named("n1", &[], RespSettings::default(), false);
     assert_eq!(policy(&one, "1"), "noeviction");
     let two = Server::named("n2", &[&one], with(Evict::AllKeysLru), false);
     let has_it = || one.node.raw_table("tombolo:settings").is_some_and(|table| table.len() == 2);

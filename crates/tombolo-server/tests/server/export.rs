@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tombolo_redis::rdb::{Entry, Item, LEFT_OUT, ReadError, Reader, WARNING};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 use crate::backups::{backup, restore};
 use crate::conflict_functions::{UNION, load};
@@ -214,7 +214,7 @@ fn replicas_transactions_and_a_crowd_of_exports_are_refused() {
 #[test]
 fn an_export_of_a_strict_table_has_every_acknowledged_write_or_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = Settings { ack_timeout: Duration::from_secs(1), ..Settings::default() };
+    let settings = RespSettings { ack_timeout: Duration::from_secs(1), ..RespSettings::default() };
     let servers = strict_trio(dir.path(), settings);
     for number in 1..=6 {
         assert_eq!(servers[number % 3].connect().call("incr n"), number);
@@ -307,7 +307,7 @@ fn a_dump_after_a_partition_skips_no_entry_that_a_group_has_yet_to_deliver() {
 
 #[test]
 fn the_export_for_each_server_has_all_or_names_what_it_lacks() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.ask("hset h a 1 b 2", ":2|");
     client.call("hpexpireat h 4000000000000 fields 1 a");

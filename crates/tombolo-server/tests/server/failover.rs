@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tombolo_io::task::sleep;
 use tombolo_node::{FailoverScope, Node};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::{Fleet, retry_until_ok};
@@ -43,9 +43,10 @@ fn one_node_is_the_master_after_each_failover_and_return() {
 
 #[apply(simulated)]
 fn the_master_is_the_node_that_the_sentinel_names_although_a_lower_name_has_no_port() {
-    let one = Server::built(Node::builder().name("n1"), Settings::default(), false);
+    let one = Server::built(Node::builder().name("n1"), RespSettings::default(), false);
     let builder = Node::builder().name("n2").join([one.node.status().address]);
-    let servers = [one, Server::serving(builder, Settings::default(), false, Some(Duration::ZERO))];
+    let servers =
+        [one, Server::serving(builder, RespSettings::default(), false, Some(Duration::ZERO))];
     wait_until_healthy(&servers);
     until("n2 is the master", || passing(&servers, "master") == "n2");
     assert_eq!(servers[1].connect_to_sentinel().call("sentinel master shop")[7], "n2");
@@ -65,7 +66,7 @@ fn a_zonal_table_gives_no_further_master() {
 
 #[apply(simulated)]
 fn the_site_scope_needs_no_zonal_table_and_its_risks_are_named() {
-    let mut fleet = Fleet::scoped("n1@a n2@b n3@c", Settings::default(), FailoverScope::Site);
+    let mut fleet = Fleet::scoped("n1@a n2@b n3@c", RespSettings::default(), FailoverScope::Site);
     until_masters(&fleet, "n1 n2 n3");
     assert_eq!(risks(&fleet), ["master_per_site", "small_site"]);
     retry_until_ok(&mut fleet["n1"].connect(), "tombolo alter default consistency zonal");
@@ -95,7 +96,7 @@ fn a_strict_table_does_not_take_the_master_from_the_other_tables() {
 
 #[apply(simulated)]
 fn nodes_whose_settings_make_database_0_strict_need_the_voters() {
-    let settings = Settings { strict_databases: vec![0], ..Settings::default() };
+    let settings = RespSettings { strict_databases: vec![0], ..RespSettings::default() };
     let mut fleet = Fleet::with("n1 n2 n3", settings);
     fleet.until_voters("n3", "n1 n2 n3");
     fleet.stop("n1");
@@ -123,7 +124,7 @@ fn a_node_that_cannot_serve_strict_tables_leaves_the_clients_to_one_that_can() {
 fn a_site_keeps_its_master_while_it_fetches_an_ordered_table_from_another_site() {
     let start = |name, zone, join: Vec<String>| {
         let builder = Node::builder().name(name).zone(zone).join(join).sync_rate(100_000);
-        Server::built(builder.failover_scope(FailoverScope::Site), Settings::default(), true)
+        Server::built(builder.failover_scope(FailoverScope::Site), RespSettings::default(), true)
     };
     let eu = start("n1", "eu", Vec::new());
     let us = start("n2", "us", vec![eu.node.status().address]);

@@ -3,7 +3,7 @@
 
 use crate::support::{Client, Server, pair};
 use serde_json::json;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 /// Empties the databases, sends commands that each end with `;` at once, and returns the replies.
 fn pipeline(server: &Server, commands: &str) -> Vec<serde_json::Value> {
@@ -66,7 +66,7 @@ fn transactions_in_a_pipeline_get_replies_as_if_sent_command_by_command() {
                  multi;incr n;publish c m;exec;watch n;incr n;multi;incr n;exec;del l;exec;\
                  multi;incr n;select 1;exec;multi;set a 1;exec;select 0;blpop l 0.001;get n;";
     let commands = round.repeat(5);
-    let alone = Server::start(Settings::default());
+    let alone = Server::start(RespSettings::default());
     let mut client = alone.connect();
     let singly = commands.split_terminator(';').map(|command| {
         client.send(format!("{command}\r\n"));
@@ -80,8 +80,8 @@ fn transactions_in_a_pipeline_get_replies_as_if_sent_command_by_command() {
 
 #[test]
 fn a_batch_that_is_refused_as_a_whole_is_executed_command_by_command() {
-    let one = Server::start(Settings::default());
-    let limited = Settings { max_reply: 1_000, ..Settings::default() };
+    let one = Server::start(RespSettings::default());
+    let limited = RespSettings { max_reply: 1_000, ..RespSettings::default() };
     let two = Server::named("n2", &[&one], limited, false);
     let servers = [one, two];
     crate::support::wait_until_healthy(&servers);
@@ -108,7 +108,7 @@ fn a_batch_hides_no_notification() {
 
 #[test]
 fn a_read_of_several_keys_sees_no_part_of_a_transaction() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let [mut writer, mut reader] = [(); 2].map(|()| server.connect());
     writer.ask("sadd here coin", ":1|");
     // Many keys between the first and the last make it likely that a commit happens during the

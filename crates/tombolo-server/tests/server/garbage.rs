@@ -1,7 +1,7 @@
 //! The memory of a database depends on its live data, not on its past.
 
 use crate::support::{Client, Server, cut, pair, trio, until};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 /// Number of keys to create and remove. Their garbage is several times what a node may keep for a
 /// node that is down.
@@ -90,8 +90,8 @@ fn no_live_key_is_evicted_and_no_write_refused_for_a_dead_key() {
 
 #[test]
 fn counter_shards_are_compacted_without_a_change_that_clients_notice() {
-    let mut leader = Server::start(Settings::default());
-    let follower = Server::named("n2", &[&leader], Settings::default(), true);
+    let mut leader = Server::start(RespSettings::default());
+    let follower = Server::named("n2", &[&leader], RespSettings::default(), true);
     let mut client = serving(&follower);
     let mut watcher = follower.connect();
     let mut listener = follower.connect();
@@ -113,7 +113,7 @@ fn counter_shards_are_compacted_without_a_change_that_clients_notice() {
             watcher.ask("watch count float small board large", "+OK|");
         }
         drop(leader);
-        leader = Server::named("n1", &[&follower], Settings::default(), true);
+        leader = Server::named("n1", &[&follower], RespSettings::default(), true);
     }
     until("each counter has one shard", || records(&follower) == 307);
     assert_eq!(reads.map(|read| client.call(read)).to_vec(), before);

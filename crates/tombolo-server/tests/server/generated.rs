@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed, TestRunner};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 use crate::support::redis::{Redis, reply};
 use crate::support::{Client, Server, encode, strict_trio, trio, until};
@@ -157,5 +157,5 @@ fn an_ordered_database_replies_notifies_and_invalidates_as_redis_does() {
 #[test]
 fn a_strict_database_replies_notifies_and_invalidates_as_redis_does() {
     let dir = tempfile::tempdir().unwrap();
-    compare(&strict_trio(dir.path(), Settings::default()), 6);
+    compare(&strict_trio(dir.path(), RespSettings::default()), 6);
 }

@@ -5,12 +5,12 @@
 
 use crate::support::{Server, cut, heal, pair, until, wait_until_healthy, web};
 use serde_json::{Value, json};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 use web::{get, post, refused};
 
 fn server() -> Server {
-    Server::start(Settings::default())
+    Server::start(RespSettings::default())
 }
 
 fn declare(servers: &[Server], table: &Value) {
@@ -444,7 +444,7 @@ fn the_old_values_of_table_options_are_accepted_and_shown_as_the_new_ones() {
 
 #[apply(simulated)]
 fn only_fault_injection_needs_its_flag() {
-    let server = Server::named("n1", &[], Settings::default(), false);
+    let server = Server::named("n1", &[], RespSettings::default(), false);
     for path in ["cut?peer=n2", "heal", "rehearse?on=true"] {
         let response = post(server.http, &format!("/api/v1/fault-injection/{path}"), Value::Null);
         refused(response, 403, &["--fault-injection"]);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::support::{Client, Server, pair, strict_trio, trio, until};
 use tombolo_node::{Ack, Call};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 /// One write for each path by which a write can reach the leader.
 const WRITES: [&str; 5] = [
@@ -121,7 +121,7 @@ fn an_ordered_table_drops_the_queued_writes_of_killed_clients_and_deleted_users(
 #[test]
 fn a_strict_table_drops_the_queued_writes_of_killed_clients_and_deleted_users() {
     let dir = tempfile::tempdir().unwrap();
-    let servers = strict_trio(dir.path(), Settings::default());
+    let servers = strict_trio(dir.path(), RespSettings::default());
     only_the_writes_of_clients_that_left_by_themselves_are_made(&servers);
 }
 

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tombolo::{Definition, Table};
 use tombolo_io::task::{block_on, sleep};
 use tombolo_node::OwnerDown;
-use tombolo_server::resp::{Settings, acl::AclFile};
+use tombolo_server::resp::{RespSettings, acl::AclFile};
 use tombolo_world::{apply, simulated};
 
 use crate::conflicts::declared;
@@ -62,9 +62,9 @@ fn until_lobby_is(clients: &mut [Client], members: &[&str]) {
     }
 }
 
-fn settings_with_users(path: &Path, users: &str) -> Settings {
+fn settings_with_users(path: &Path, users: &str) -> RespSettings {
     std::fs::write(path, users).unwrap();
-    Settings { acl_file: Some(AclFile::open(path).unwrap()), ..Settings::default() }
+    RespSettings { acl_file: Some(AclFile::open(path).unwrap()), ..RespSettings::default() }
 }
 
 #[apply(simulated)]
@@ -273,7 +273,7 @@ fn a_lease_of_a_user_that_a_node_does_not_know_stays() {
     let dir = tempfile::tempdir().unwrap();
     let with_chat = settings_with_users(&dir.path().join("1"), &format!("user chat {CHAT_RULES}"));
     let one = Server::start(with_chat);
-    let two = Server::named("n2", &[&one], Settings::default(), true);
+    let two = Server::named("n2", &[&one], RespSettings::default(), true);
     let servers = [one, two];
     wait_until_healthy(&servers);
     let mut admin = servers[1].connect();

@@ -12,7 +12,7 @@ use std::{
 };
 
 use crate::support::{Client, Server, until, web};
-use tombolo_server::{http, resp::Settings};
+use tombolo_server::{http, resp::RespSettings};
 
 const MOMENT: Duration = Duration::from_millis(300);
 
@@ -27,7 +27,7 @@ fn expect_close(mut client: Client) {
 
 #[test]
 fn a_command_cannot_collect_more_than_the_limit() {
-    let server = Server::start(Settings { max_reply: 10_000, ..Settings::default() });
+    let server = Server::start(RespSettings { max_reply: 10_000, ..RespSettings::default() });
     let mut client = server.connect();
     let refused = "-ERR the reply is over the limit of 10000 bytes; request less data at a time|";
     client.command(&[b"SET", b"large", &vec![b'v'; 50_000]]);
@@ -79,7 +79,7 @@ fn expect_nothing_lost(client: &mut Client, size: usize, pop: impl Fn(&mut Clien
 
 #[test]
 fn a_pop_whose_reply_is_too_large_takes_nothing() {
-    let server = Server::start(Settings { max_reply: 1_000, ..Settings::default() });
+    let server = Server::start(RespSettings { max_reply: 1_000, ..RespSettings::default() });
     let mut client = server.connect();
     // The first atomic operation makes this node the leader, so it executes the later ones locally.
     client.ask("incr n", ":1|");
@@ -90,9 +90,13 @@ fn a_pop_whose_reply_is_too_large_takes_nothing() {
 
 #[test]
 fn the_limit_of_a_reply_applies_when_another_node_leads() {
-    let one = Server::start(Settings::default());
-    let two =
-        Server::named("n2", &[&one], Settings { max_reply: 1_000, ..Settings::default() }, false);
+    let one = Server::start(RespSettings::default());
+    let two = Server::named(
+        "n2",
+        &[&one],
+        RespSettings { max_reply: 1_000, ..RespSettings::default() },
+        false,
+    );
     let servers = [one, two];
     crate::support::wait_until_healthy(&servers);
     let refusal = ["the reply is over the limit of 1000 bytes"];
@@ -111,7 +115,7 @@ fn the_limit_of_a_reply_applies_when_another_node_leads() {
 
 #[test]
 fn a_pop_in_a_transaction_whose_reply_is_too_large_takes_nothing() {
-    let server = Server::start(Settings { max_reply: 1_000, ..Settings::default() });
+    let server = Server::start(RespSettings { max_reply: 1_000, ..RespSettings::default() });
     expect_nothing_lost(&mut server.connect(), 400, |client, pop| {
         client.ask("multi", "+OK|");
         client.ask(pop, "+QUEUED|");
@@ -124,7 +128,7 @@ fn a_pop_in_a_transaction_whose_reply_is_too_large_takes_nothing() {
 
 #[test]
 fn the_replies_of_a_transaction_have_a_limit_together() {
-    let server = Server::start(Settings { max_reply: 1 << 20, ..Settings::default() });
+    let server = Server::start(RespSettings { max_reply: 1 << 20, ..RespSettings::default() });
     let mut client = server.connect();
     client.ask("multi", "+OK|");
     client.send("command\r\n".repeat(100));
@@ -137,7 +141,7 @@ fn the_replies_of_a_transaction_have_a_limit_together() {
 
 #[test]
 fn a_transaction_cannot_multiply_a_value() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.command(&[b"SET", b"large", &vec![b'v'; 1 << 20]]);
     client.expect("+OK\r\n");
@@ -149,7 +153,7 @@ fn a_transaction_cannot_multiply_a_value() {
 
 #[test]
 fn sort_cannot_multiply_its_elements() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.command(&[&[b"RPUSH".as_slice(), b"l"][..], &[b"1".as_slice(); 50_000]].concat());
     client.expect(":50000\r\n");
@@ -161,7 +165,7 @@ fn sort_cannot_multiply_its_elements() {
 
 #[test]
 fn a_pattern_cannot_stall_the_node() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.command(&[b"SET", &[b'a'; 100_000], b"v"]);
     client.expect("+OK\r\n");
@@ -176,7 +180,7 @@ fn a_pattern_cannot_stall_the_node() {
 
 #[test]
 fn a_client_that_stalls_is_cut_off() {
-    let server = Server::start(Settings { stall_timeout: MOMENT, ..Settings::default() });
+    let server = Server::start(RespSettings { stall_timeout: MOMENT, ..RespSettings::default() });
     let mut client = server.connect();
     client.command(&[b"SET", b"large", &vec![b'v'; 8 << 20]]);
     client.expect("+OK\r\n");
@@ -196,7 +200,7 @@ fn a_client_that_stalls_is_cut_off() {
 
 #[test]
 fn an_idle_client_is_disconnected_once_there_is_a_timeout() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.ask("config get timeout", "*2|$7|timeout|$1|0|");
     client.ask("config set timeout 1", "+OK|");
@@ -205,7 +209,7 @@ fn an_idle_client_is_disconnected_once_there_is_a_timeout() {
 
 #[test]
 fn health_is_served_beside_idle_connections() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let idle: Vec<_> = (0..300).map(|_| TcpStream::connect(server.http).unwrap()).collect();
     let mut probe = Client::connect(server.http);
     // Idle connections are closed after 10 s, which is too late for a probe.
@@ -217,7 +221,7 @@ fn health_is_served_beside_idle_connections() {
 
 #[test]
 fn busy_unauthenticated_clients_are_evicted_for_probes() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     server.connect().ask("acl setuser default >word", "+OK|");
     // Each wrong password keeps its connection busy for a while, so these connections stay busy for
     // minutes.
@@ -240,7 +244,7 @@ fn busy_unauthenticated_clients_are_evicted_for_probes() {
 
 #[test]
 fn watched_keys_have_a_limit_in_bytes() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     let mut watch = |byte| {
         client.command(&[b"WATCH", &vec![byte; 1 << 20]]);
@@ -254,7 +258,7 @@ fn watched_keys_have_a_limit_in_bytes() {
 
 #[test]
 fn no_table_is_created_while_the_memory_is_full() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.ask("tombolo create old", "+OK|");
     client.ask("set a b", "+OK|");
@@ -269,11 +273,11 @@ fn no_table_is_created_while_the_memory_is_full() {
 
 #[test]
 fn unauthenticated_clients_are_evicted_and_do_not_stay() {
-    let settings = Settings {
+    let settings = RespSettings {
         password: Some("secret".into()),
         max_connections: 2,
         login_timeout: 4 * MOMENT,
-        ..Settings::default()
+        ..RespSettings::default()
     };
     let server = Server::start(settings);
     let mut client = server.connect();
@@ -296,7 +300,7 @@ fn unauthenticated_clients_are_evicted_and_do_not_stay() {
 
 #[test]
 fn values_over_the_limit_are_refused_and_not_kept() {
-    let settings = Settings { max_value: 1 << 20, ..Settings::default() };
+    let settings = RespSettings { max_value: 1 << 20, ..RespSettings::default() };
     let server = Server::start(settings);
     let mut client = server.connect();
     client.command(&[b"SET", b"k", &vec![b'v'; (1 << 20) + 1]]);
@@ -314,7 +318,7 @@ fn values_over_the_limit_are_refused_and_not_kept() {
 
 #[test]
 fn the_commands_of_a_client_that_does_not_read_wait_within_the_budget() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.command(&[b"SET", b"large", &vec![b'v'; 1 << 20]]);
     client.expect("+OK\r\n");
@@ -354,7 +358,7 @@ fn a_client_may_send_an_entire_pipeline_before_it_reads() {
 #[test]
 fn a_client_may_send_an_entire_pipeline_behind_a_command_that_blocks() {
     const ROUNDS: usize = 400;
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.stream.set_limit(Duration::from_secs(30));
     client.send("blpop jobs 0\r\n");
@@ -377,7 +381,7 @@ fn a_command_that_arrives_while_the_last_reply_is_blocked_is_executed() {
 
 #[test]
 fn connections_are_killed_by_their_age() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut old = server.connect();
     old.ask("ping", "+PONG|");
     let mut client = server.connect();
@@ -388,7 +392,7 @@ fn connections_are_killed_by_their_age() {
 
 #[test]
 fn connections_over_the_limit_are_refused() {
-    let server = Server::start(Settings { max_connections: 2, ..Settings::default() });
+    let server = Server::start(RespSettings { max_connections: 2, ..RespSettings::default() });
     let mut first = server.connect();
     let mut second = server.connect();
     first.ask("ping", "+PONG|");
@@ -410,7 +414,7 @@ fn server_refuses(server: &Server) -> bool {
 
 #[test]
 fn counters_are_deleted_and_collections_expire_while_the_memory_is_full() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     for command in ["incr n", "incr m", "hincrby h f 1", "zincrby z 1 m", "rpush l a"] {
         client.call(command);
@@ -426,7 +430,7 @@ fn counters_are_deleted_and_collections_expire_while_the_memory_is_full() {
 
 #[test]
 fn the_expiry_of_a_deleted_collection_does_not_stay_until_its_deadline() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     for command in ["hset h a 1", "expire h 86400", "del h", "hset kept a 1", "expire kept 86400"] {
         client.ask(command, ":1|");
@@ -439,7 +443,7 @@ fn the_expiry_of_a_deleted_collection_does_not_stay_until_its_deadline() {
 #[test]
 fn a_cache_of_counters_or_expiring_hashes_stays_full_and_takes_every_write() {
     const FILLED: u64 = 110;
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     for (name, command) in [("counters", "incr KEY"), ("hashes", "hset KEY a 1")] {
         let mut client = server.connect();
         let create =
@@ -457,7 +461,7 @@ fn a_cache_of_counters_or_expiring_hashes_stays_full_and_takes_every_write() {
 
 #[test]
 fn a_client_that_waits_for_an_element_learns_that_its_table_is_dropped() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let [mut waiting, mut admin] = [server.connect(), server.connect()];
     waiting.ask("select 4", "+OK|");
     waiting.send("blpop jobs 0\r\n");

@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::support::{Client, Server};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 const WANTED: usize = 10_000;
 /// Number of file descriptors that the process needs besides those of the connections.
@@ -30,7 +30,7 @@ fn ten_thousand_idle_connections_take_little_memory() {
     if count < WANTED {
         println!("only {count} connections: the limit on open files (ulimit -n) permits no more");
     }
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut first = server.connect();
     first.ask("set greeting hello", "+OK|");
     let before = resident_bytes();

@@ -4,7 +4,7 @@
 //! Redis may run against 7.0, and so cannot cover them.
 
 use serde_json::json;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 use crate::support::{pair, server, strict_trio, until};
 
@@ -35,7 +35,7 @@ fn waitaof_counts_disks_only_in_a_strict_table() {
     client.ask(&format!("eval '{script}' 0"), "*2|:0|*2|:0|:0|");
 
     let dir = tempfile::tempdir().unwrap();
-    let servers = strict_trio(dir.path(), Settings::default());
+    let servers = strict_trio(dir.path(), RespSettings::default());
     let mut client = servers[1].connect();
     until("a write is taken", || client.call("set k 1") == "OK");
     client.ask("waitaof 1 1 0", "*2|:1|:1|");

@@ -1,12 +1,12 @@
 //! Tables that are paused over the Redis protocol.
 
 use crate::support::{Client, Server, until};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 #[apply(simulated)]
 fn writes_wait_until_the_last_pause_ends_and_are_made_in_order() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut operator = server.connect();
     let mut writer = server.connect();
     operator.ask("set k 0", "+OK|");
@@ -23,7 +23,7 @@ fn writes_wait_until_the_last_pause_ends_and_are_made_in_order() {
 
 #[apply(simulated)]
 fn a_pause_ends_with_its_connection() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut operator = server.connect();
     let mut writer = server.connect();
     operator.ask("tombolo pause default 60000", "+OK|");
@@ -38,7 +38,7 @@ fn a_pause_ends_with_its_connection() {
 
 #[apply(simulated)]
 fn a_pause_ends_after_its_time() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut operator = server.connect();
     operator.ask("tombolo pause default 50", "+OK|");
     server.connect().ask("set k 1", "+OK|");
@@ -50,7 +50,7 @@ fn a_pause_ends_after_its_time() {
 
 #[apply(simulated)]
 fn invalid_pauses_are_refused_without_effect() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.refused("tombolo unpause default", &["this connection has not paused table"]);
     client.refused("tombolo pause nothing 60000", &["there is no table \"nothing\""]);
@@ -69,7 +69,7 @@ fn invalid_pauses_are_refused_without_effect() {
 
 #[apply(simulated)]
 fn after_a_pause_a_command_waits_as_usual() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut operator = server.connect();
     let blocked = |operator: &mut Client, count: usize| {
         let clients = operator.call("info clients");
@@ -91,7 +91,7 @@ fn after_a_pause_a_command_waits_as_usual() {
 
 #[apply(simulated)]
 fn a_client_can_leave_during_a_pause() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     server.connect().ask("client pause 600000", "+OK|");
     let mut client = server.connect();
     client.ask("quit", "+OK|");
@@ -100,7 +100,7 @@ fn a_client_can_leave_during_a_pause() {
 
 #[apply(simulated)]
 fn clients_of_a_node_wait_for_the_end_of_their_pause() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut operator = server.connect();
     let mut writer = server.connect();
     operator.ask("client pause 600000 write", "+OK|");

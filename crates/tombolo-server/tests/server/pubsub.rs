@@ -9,14 +9,14 @@ use crate::support::{
 };
 use serde_json::json;
 use tombolo_node::Node;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 #[apply(simulated)]
 fn a_message_reaches_the_subscribers_on_every_node() {
-    let one = Server::start(Settings::default());
-    let two = Server::named("n2", &[&one], Settings::default(), false);
-    let three = Server::named("n3", &[&one], Settings::default(), false);
+    let one = Server::start(RespSettings::default());
+    let two = Server::named("n2", &[&one], RespSettings::default(), false);
+    let three = Server::named("n3", &[&one], RespSettings::default(), false);
     let servers = [one, two, three];
     wait_until_healthy(&servers);
     let mut subscribers = servers.each_ref().map(Server::connect);
@@ -44,9 +44,9 @@ fn a_message_reaches_the_subscribers_on_every_node() {
 /// Starts two nodes, of which the second can be [blocked](Server::block). While it is blocked, the
 /// confirmation of a subscription has to wait.
 fn pair_with_blockable_node() -> [Server; 2] {
-    let one = Server::start(Settings::default());
+    let one = Server::start(RespSettings::default());
     let two = Node::builder().name("n2").join([one.node.status().address]).on_current_runtime();
-    let servers = [one, Server::built(two, Settings::default(), false)];
+    let servers = [one, Server::built(two, RespSettings::default(), false)];
     wait_until_healthy(&servers);
     servers
 }
@@ -176,7 +176,7 @@ fn shard_channels_are_separate_from_plain_channels() {
 
 #[apply(simulated)]
 fn a_client_that_does_not_read_is_disconnected_and_slows_nobody() {
-    let settings = Settings { max_unread: 100_000, ..Settings::default() };
+    let settings = RespSettings { max_unread: 100_000, ..RespSettings::default() };
     let server = Server::start(settings);
     let mut sleeper = server.connect();
     sleeper.ask("subscribe news", "*3|$9|subscribe|$4|news|:1|");
@@ -247,7 +247,7 @@ fn notifications_report_keys_on_whichever_node_they_change() {
 
 #[apply(simulated)]
 fn the_expiry_of_a_collection_or_counter_is_reported_once() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut subscriber = server.connect();
     let mut client = server.connect();
     client.ask("config set notify-keyspace-events Kgx", "+OK|");

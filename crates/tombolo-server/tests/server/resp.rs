@@ -6,7 +6,7 @@ use std::{io::Write, thread, time::Duration};
 use crate::support::wire::Wire;
 use crate::support::{Server, encode, pair, server, until};
 use tombolo_node::Ack;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 #[test]
 fn strings_are_set_read_and_deleted() {
@@ -389,7 +389,7 @@ fn resp3_has_its_own_types() {
 
 #[test]
 fn a_client_needs_the_password() {
-    let settings = Settings { password: Some("secret".into()), ..Settings::default() };
+    let settings = RespSettings { password: Some("secret".into()), ..RespSettings::default() };
     let server = Server::start(settings);
     let mut client = server.connect();
     let wrong = "-WRONGPASS invalid username-password pair or user is disabled.|";
@@ -497,7 +497,7 @@ fn the_memory_limit_is_set_and_refuses_as_in_redis() {
 fn an_unacknowledged_write_gets_noack_and_reads_do_not_wait() {
     // Writes need three nodes, and there is only one.
     let ack_timeout = Duration::from_secs(1);
-    let settings = Settings { ack: Ack::Count(3), ack_timeout, ..Settings::default() };
+    let settings = RespSettings { ack: Ack::Count(3), ack_timeout, ..RespSettings::default() };
     let server = Server::start(settings);
     let mut client = server.connect();
     let refusal = "-NOACK the write was applied here, but acknowledged only by [] within 1000 ms, \
@@ -526,7 +526,7 @@ fn an_unacknowledged_write_gets_noack_and_reads_do_not_wait() {
 
 #[test]
 fn a_client_gets_only_the_replies_that_it_wants() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.send("client reply skip\r\nset k 1\r\nget k\r\n");
     client.expect("$1\r\n1\r\n");

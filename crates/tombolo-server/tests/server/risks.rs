@@ -3,7 +3,7 @@
 use tombolo_node::Node;
 use tombolo_node::discovery::Static;
 use tombolo_node::status::Risk;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::Fleet;
@@ -33,11 +33,11 @@ fn a_node_without_a_data_directory_or_without_expect_is_named() {
     named(fleet.servers(), &[]);
     let seeds = [fleet["n1"].node.status().address];
     let finding = || Node::builder().name("n4").discovery(Static::new(&seeds).unwrap());
-    let n4 = Server::built(finding(), Settings::default(), false);
+    let n4 = Server::built(finding(), RespSettings::default(), false);
     let text = named(fleet.servers().chain([&n4]), &["no_data_dir", "no_expect"]);
     assert!(text.contains("Restart n4 with --data-dir") && text.contains("n4 with --expect"));
     drop(n4);
-    let n4 = Server::built(finding().expect(4), Settings::default(), false);
+    let n4 = Server::built(finding().expect(4), RespSettings::default(), false);
     named(fleet.servers().chain([&n4]), &["no_data_dir"]);
     drop(n4);
     fleet.start("n4");

@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::support::{Client, Server, encode, until, wait_until_healthy};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 const STAYING: usize = 1_000;
 
@@ -49,9 +49,9 @@ fn disturb(server: &Server, table: &str, over: &AtomicBool) {
 
 #[test]
 fn a_scan_over_all_nodes_returns_every_key_that_stays() {
-    let one = Server::start(Settings::default());
-    let two = Server::named("n2", &[&one], Settings::default(), false);
-    let three = Server::named("n3", &[&one], Settings::default(), false);
+    let one = Server::start(RespSettings::default());
+    let two = Server::named("n2", &[&one], RespSettings::default(), false);
+    let three = Server::named("n3", &[&one], RespSettings::default(), false);
     let servers = [one, two, three];
     wait_until_healthy(&servers);
     servers[0].connect().ask("tombolo create plain", "+OK|");
@@ -82,7 +82,7 @@ fn a_scan_over_all_nodes_returns_every_key_that_stays() {
 /// In tables that can have collections, the record keys of elements begin with these bytes.
 #[test]
 fn an_application_may_begin_keys_with_any_bytes() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.ask("tombolo create bytes policy last_writer_wins", "+OK|");
     client.ask("select bytes", "+OK|");

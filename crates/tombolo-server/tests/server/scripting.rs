@@ -12,7 +12,7 @@ use crate::support::{
     redis::{Redis, is_wanted, reply},
     trio, until,
 };
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 /// Scripts whose replies must be those of Redis. Each gets the keys `a` and `b`, and the arguments
 /// `1` and `two`.
@@ -172,7 +172,7 @@ fn every_script_replies_as_in_redis() {
         return;
     }
     let redis = Redis::start();
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut model = redis.connect();
     let mut client = server.connect();
     let mut differences = Vec::new();
@@ -214,7 +214,7 @@ fn a_script_is_known_on_every_node() {
 
 #[test]
 fn a_script_that_fails_or_takes_too_long_has_changed_nothing() {
-    let short = Settings { ack_timeout: Duration::from_secs(4), ..Settings::default() };
+    let short = RespSettings { ack_timeout: Duration::from_secs(4), ..RespSettings::default() };
     let server = Server::start(short);
     let mut client = server.connect();
     client.ask("set k before", "+OK|");
@@ -253,7 +253,8 @@ fn a_message_of_a_script_comes_when_every_node_has_its_writes() {
 fn a_script_that_needs_too_much_memory_is_ended() {
     // A busy machine needs a long time to fill this much memory, so raise the time limit.
     let ack_timeout = Duration::from_secs(60);
-    let server = Server::start(Settings { ack_timeout, max_reply: 1 << 20, ..Settings::default() });
+    let server =
+        Server::start(RespSettings { ack_timeout, max_reply: 1 << 20, ..RespSettings::default() });
     let mut client = server.connect();
     let grow = "local t = {}; while true do t[#t + 1] = ('x'):rep(1e7) .. #t end";
     client.refused(&format!(r#"eval "redis.call('set', 'k', 'x'); {grow}" 0"#), &["memory"]);
@@ -266,7 +267,8 @@ fn a_script_that_needs_too_much_memory_is_ended() {
 #[test]
 fn a_script_cannot_make_endless_texts_of_small_tables() {
     // A busy machine needs a long time to build the first 64 MiB, so raise the time limit.
-    let long_timeout = Settings { ack_timeout: Duration::from_secs(60), ..Settings::default() };
+    let long_timeout =
+        RespSettings { ack_timeout: Duration::from_secs(60), ..RespSettings::default() };
     let server = Server::start(long_timeout);
     let mut client = server.connect();
     let nested = "local t = ('x'):rep(1e4); for _ = 1, 15 do t = {t, t} end";
@@ -310,7 +312,7 @@ fn exec_does_nothing_if_a_watched_key_changed_on_any_node() {
 
 #[test]
 fn watched_keys_of_several_databases_are_compared() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     let mut other = server.connect();
     for changes in [false, true] {
@@ -330,7 +332,7 @@ fn watched_keys_of_several_databases_are_compared() {
 
 #[test]
 fn a_transaction_reports_how_values_are_stored() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.ask("multi", "+OK|");
     for command in ["rpush list a", "object refcount list", "set text abc", "memory usage text"] {
@@ -343,7 +345,7 @@ fn a_transaction_reports_how_values_are_stored() {
 
 #[test]
 fn a_refused_command_makes_the_transaction_fail() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.ask("multi", "+OK|");
     client.ask("set a 1", "+QUEUED|");
@@ -362,7 +364,7 @@ fn a_refused_command_makes_the_transaction_fail() {
 
 #[test]
 fn a_transaction_works_in_the_database_that_it_selects() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.ask("multi", "+OK|");
     client.ask("select 5", "+QUEUED|");
@@ -389,7 +391,7 @@ fn a_transaction_works_in_the_database_that_it_selects() {
 
 #[test]
 fn a_script_works_in_one_database() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     let set = "redis.call('select', 3); redis.call('set', 'k', 'three')";
     client.refused(
@@ -449,7 +451,7 @@ fn functions_are_those_of_redis() {
         return;
     }
     let redis = Redis::start();
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut both = [redis.connect(), server.connect()];
     for line in CALLS {
         let [expected, got] = both.each_mut().map(|client| {
@@ -514,7 +516,7 @@ fn a_library_that_is_loaded_again_begins_with_fresh_variables() {
 
 #[test]
 fn no_library_function_escapes_the_limits_of_a_script() {
-    let short = Settings { ack_timeout: Duration::from_secs(4), ..Settings::default() };
+    let short = RespSettings { ack_timeout: Duration::from_secs(4), ..RespSettings::default() };
     let server = Server::start(short);
     let mut client = server.connect();
     let nested = "local t = {} for i = 1, 1e5 do t = {t} end";
@@ -535,7 +537,7 @@ fn no_library_function_escapes_the_limits_of_a_script() {
 
 #[test]
 fn no_range_of_indices_ends_or_stalls_the_node() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     let keys: Vec<String> = (0..30).map(|power| format!("[{}]=1", 1 << power)).collect();
     let sparse = format!("local t = {{{}}}", keys.join(","));
@@ -575,7 +577,7 @@ fn a_record_stays_with_its_owner_when_a_script_changes_its_expiry() {
 
 #[test]
 fn a_script_in_a_transaction_is_known_to_the_commands_after_it() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut client = server.connect();
     client.ask("multi", "+OK|");
     client.ask(r#"eval "return 1" 0"#, "+QUEUED|");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tombolo_io::task::sleep;
 use tombolo_node::Node;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::{
@@ -20,15 +20,15 @@ use crate::support::{
 /// Longer than any test, so that a master which is cut off rejects its clients until the heal.
 const NAMED_AFTER_LOSS: Duration = Duration::from_secs(3_600);
 
-fn start(name: &str, join: Option<&Server>, settings: Settings) -> Server {
+fn start(name: &str, join: Option<&Server>, settings: RespSettings) -> Server {
     let builder = Node::builder().name(name).join(join.map(|other| other.node.status().address));
     Server::serving(builder, settings, true, Some(NAMED_AFTER_LOSS))
 }
 
 /// Starts three Sentinels, and waits until all of them name the first node.
 fn sentinels() -> [Server; 3] {
-    let one = start("n1", None, Settings::default());
-    let [two, three] = ["n2", "n3"].map(|name| start(name, Some(&one), Settings::default()));
+    let one = start("n1", None, RespSettings::default());
+    let [two, three] = ["n2", "n3"].map(|name| start(name, Some(&one), RespSettings::default()));
     let servers = [one, two, three];
     wait_until_healthy(&servers);
     for server in &servers {
@@ -110,7 +110,7 @@ fn a_change_of_the_master_is_announced() {
     while of_all.reply() != json!(["pmessage", "*", "+sdown", format!("master shop {old}")]) {}
     assert_eq!(of_all.reply(), json!(["pmessage", "*", "+switch-master", switch]));
 
-    let one = start("n1", Some(&two), Settings::default());
+    let one = start("n1", Some(&two), RespSettings::default());
     assert_eq!(listener.reply()[2], format!("shop {} {}", address_of(&two), address_of(&one)));
 }
 
@@ -185,7 +185,7 @@ fn another_node_that_is_cut_off_closes_its_connections_once_and_serves_on() {
 
 #[apply(simulated)]
 fn a_node_that_requires_a_majority_has_no_clients_while_it_is_cut_off() {
-    let servers = trio_with(&Settings { require_majority: true, ..Settings::default() });
+    let servers = trio_with(&RespSettings { require_majority: true, ..RespSettings::default() });
     until("all nodes serve", || servers.iter().all(|server| is_served(server.connect())));
     let mut stays = servers[1].connect();
     let mut idle = servers[2].connect();
@@ -232,7 +232,7 @@ fn of_two_halves_the_one_with_the_lowest_name_has_the_majority() {
 #[apply(simulated)]
 fn the_port_requires_a_login_and_reaches_no_data() {
     let password = Some("secret".into());
-    let server = start("n1", None, Settings { password, ..Settings::default() });
+    let server = start("n1", None, RespSettings { password, ..RespSettings::default() });
     let mut data = server.connect_as("default", "secret");
     data.refused("sentinel masters", &["unknown command", "--sentinel"]);
     data.ask("acl setuser finder on >word", "+OK|");
@@ -262,7 +262,7 @@ fn the_port_requires_a_login_and_reaches_no_data() {
 
 #[apply(simulated)]
 fn clients_of_the_sentinel_count_towards_the_limit() {
-    let server = start("n1", None, Settings { max_connections: 1, ..Settings::default() });
+    let server = start("n1", None, RespSettings { max_connections: 1, ..RespSettings::default() });
     let mut first = server.connect_to_sentinel();
     first.ask("ping", "+PONG|");
     server.connect_to_sentinel().expect("-ERR max number of clients reached\r\n");

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use serde_json::{Value, json};
 use tombolo_node::Consistency;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 use crate::support::web::post;
 use crate::support::{
@@ -190,7 +190,8 @@ fn a_transaction_through_a_follower_has_no_limit_but_memory() {
 
 #[test]
 fn a_connection_reads_its_own_writes_without_acknowledgements() {
-    let servers = trio_with(&Settings { ack: tombolo_node::Ack::Local, ..Settings::default() });
+    let servers =
+        trio_with(&RespSettings { ack: tombolo_node::Ack::Local, ..RespSettings::default() });
     let mut client = servers[2].connect();
     for number in 100..300 {
         client.ask(&format!("set k {number}\r\nget k"), &format!("+OK|$3|{number}|"));
@@ -199,7 +200,8 @@ fn a_connection_reads_its_own_writes_without_acknowledgements() {
 
 #[test]
 fn commands_on_two_databases_see_writes_that_have_not_arrived_yet() {
-    let servers = trio_with(&Settings { ack: tombolo_node::Ack::Local, ..Settings::default() });
+    let servers =
+        trio_with(&RespSettings { ack: tombolo_node::Ack::Local, ..RespSettings::default() });
     let [mut writer, _, mut client] = servers.each_ref().map(Server::connect);
     for length in (500_000..).take(ROUNDS) {
         // The writer's reply does not wait for the large value to reach the other node.
@@ -233,7 +235,7 @@ fn waiting_clients_of_a_follower_get_each_element_in_their_order() {
 #[test]
 fn an_eventual_database_takes_plain_writes_on_any_node() {
     let servers =
-        trio_with(&Settings { consistency: Consistency::Eventual, ..Settings::default() });
+        trio_with(&RespSettings { consistency: Consistency::Eventual, ..RespSettings::default() });
     let mut clients = servers.each_ref().map(Server::connect);
     let mut writers = |line| {
         let mut writer = |client: &mut Client| {
@@ -294,7 +296,7 @@ fn a_long_script_is_not_starved_by_writers_of_its_key() {
                   for _, job in ipairs(due) do redis.call('zincrby', 'jobs', 1, job) end \
                   for _ = 1, 1e6 do end return #due";
     for consistency in [Consistency::Ordered, Consistency::Eventual] {
-        let servers = trio_with(&Settings { consistency, ..Settings::default() });
+        let servers = trio_with(&RespSettings { consistency, ..RespSettings::default() });
         let mut client = servers[2].connect();
         client.call(r#"eval "for i = 1, 500 do redis.call('zadd', 'jobs', 0, i) end" 0"#);
         let is_over = &AtomicBool::new(false);

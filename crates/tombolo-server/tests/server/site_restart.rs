@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tombolo_io::task::sleep;
 use tombolo_node::Node;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::{Fleet, retry_until_ok};
@@ -129,7 +129,7 @@ fn a_new_zonal_table_has_a_snapshot_before_the_first_interval_has_passed() {
     let dir = tempfile::tempdir().unwrap();
     let builder = Node::builder().name("n1").zone("eu").data_dir(dir.path().join("n1"));
     let builder = builder.snapshot_every(Duration::from_secs(86_400));
-    let server = Server::built(builder, Settings::default(), false);
+    let server = Server::built(builder, RespSettings::default(), false);
     retry_until_ok(&mut server.connect(), CREATE_ZONAL);
     until("the tables have snapshots", || {
         let saved = server.node.status().snapshots.unwrap().tables;
@@ -140,7 +140,7 @@ fn a_new_zonal_table_has_a_snapshot_before_the_first_interval_has_passed() {
 #[apply(simulated)]
 fn a_node_with_a_wrong_secret_does_not_restart_its_site() {
     let dir = tempfile::tempdir().unwrap();
-    let start = |builder| Server::built(builder, Settings::default(), true);
+    let start = |builder| Server::built(builder, RespSettings::default(), true);
     let far = start(Node::builder().name("n2").zone("us").secret("right"));
     let address = far.node.status().address;
     let near = |secret| {

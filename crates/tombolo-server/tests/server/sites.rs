@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::json;
 use tombolo_io::task::sleep;
 use tombolo_node::{FailoverScope, Node};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::{Fleet, retry_until_ok};
@@ -17,7 +17,7 @@ fn sites() -> [Server; 4] {
     let servers = [("n1", "eu/a"), ("n2", "eu/b"), ("n3", "us/a"), ("n4", "us/b")].map(|it| {
         let builder = Node::builder().name(it.0).zone(it.1).join(addresses.clone());
         let builder = builder.failover_scope(FailoverScope::Site);
-        let server = Server::serving(builder, Settings::default(), true, Some(Duration::ZERO));
+        let server = Server::serving(builder, RespSettings::default(), true, Some(Duration::ZERO));
         addresses.push(server.node.status().address);
         server
     });
@@ -125,7 +125,7 @@ fn a_table_that_would_block_its_merges_cannot_be_zonal() {
 #[apply(simulated)]
 fn a_node_that_starts_alone_still_knows_the_nodes_of_its_site() {
     let mut fleet =
-        Fleet::scoped("n1@eu n2@us n3@us n4@us", Settings::default(), FailoverScope::Site);
+        Fleet::scoped("n1@eu n2@us n3@us n4@us", RespSettings::default(), FailoverScope::Site);
     retry_until_ok(&mut fleet["n1"].connect(), "tombolo create sessions consistency zonal index 1");
     fleet.until_healthy();
     for (node, name, serves) in [("n4@us", "n4", false), ("n1@eu", "n1", true)] {

@@ -3,7 +3,7 @@
 
 use crate::support::{Client, Server, wait_until_healthy};
 use serde_json::json;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 /// Saves a session as Spring does. A second key with an empty value expires when the session ends,
@@ -36,9 +36,9 @@ fn next_end(listener: &mut Client) -> String {
 
 #[apply(simulated)]
 fn sessions_and_their_events_outlive_the_node_that_the_application_began_with() {
-    let one = Server::start(Settings::default());
-    let two = Server::named("n2", &[&one], Settings::default(), false);
-    let three = Server::named("n3", &[&one], Settings::default(), false);
+    let one = Server::start(RespSettings::default());
+    let two = Server::named("n2", &[&one], RespSettings::default(), false);
+    let three = Server::named("n3", &[&one], RespSettings::default(), false);
     let servers = [one, two, three];
     wait_until_healthy(&servers);
     let [one, two, three] = servers;

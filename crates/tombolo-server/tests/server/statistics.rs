@@ -9,7 +9,7 @@ use std::net::TcpListener;
 
 use crate::support::{Client, Server, pair, server, until, web};
 use serde_json::{Value, json};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 /// The value of a field of INFO.
 #[track_caller]
@@ -193,7 +193,7 @@ fn a_node_that_has_not_joined_says_that_it_is_loading() {
     // This port accepts connections but never replies, like a cluster that is stalled.
     let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
     let join = vec![unresponsive.local_addr().unwrap().to_string()];
-    let server = Server::joining("n1", join, Settings::default(), false);
+    let server = Server::joining("n1", join, RespSettings::default(), false);
     let mut client = server.connect();
     client.refused("get a", &["LOADING"]);
     let persistence = client.info("persistence");
@@ -246,7 +246,7 @@ fn a_setting_is_changed_or_the_refusal_says_how() {
 
 #[test]
 fn a_monitor_sees_the_commands_of_scripts_and_transactions_once() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut monitor = server.connect();
     let mut client = server.connect();
     monitor.ask("monitor", "+OK|");
@@ -305,7 +305,7 @@ fn a_monitor_sees_the_commands_of_a_forwarded_script_after_that_script() {
 
 #[test]
 fn a_monitor_sees_the_commands_of_others_without_passwords() {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let mut monitor = server.connect();
     let mut client = server.connect();
     monitor.ask("monitor", "+OK|");
@@ -356,8 +356,10 @@ fn info_reports_the_peak_of_memory_and_what_is_not_saved() {
     let every = std::time::Duration::from_millis(50);
     let builder =
         tombolo_node::Node::builder().name("n1").data_dir(dir.path()).snapshot_every(every);
-    let servers =
-        [Server::start(Settings::default()), Server::built(builder, Settings::default(), true)];
+    let servers = [
+        Server::start(RespSettings::default()),
+        Server::built(builder, RespSettings::default(), true),
+    ];
     let [mut plain, mut saving] = servers.each_ref().map(Server::connect);
     let figure = |client: &mut Client, name| info(client, "default", name).parse::<u64>().unwrap();
     until("the node serves", || saving.call("dbsize").is_number());

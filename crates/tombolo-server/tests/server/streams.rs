@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use tombolo_node::Consistency;
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::{
@@ -71,14 +71,14 @@ fn all_blocked_readers_are_served_in_an_ordered_table() {
 
 #[apply(simulated)]
 fn all_blocked_readers_are_served_in_an_eventual_table() {
-    let settings = Settings { consistency: Consistency::Eventual, ..Settings::default() };
+    let settings = RespSettings { consistency: Consistency::Eventual, ..RespSettings::default() };
     serves_all_blocked_readers(&trio_with(&settings));
 }
 
 #[apply(simulated)]
 fn all_blocked_readers_are_served_in_a_strict_table() {
     let dir = tempfile::tempdir().unwrap();
-    serves_all_blocked_readers(&strict_trio(dir.path(), Settings::default()));
+    serves_all_blocked_readers(&strict_trio(dir.path(), RespSettings::default()));
 }
 
 #[apply(simulated)]
@@ -183,7 +183,7 @@ fn watches_only_the_entries(servers: &[Server; 3]) {
 fn the_work_of_a_group_is_no_change_for_watch() {
     watches_only_the_entries(&trio());
     let dir = tempfile::tempdir().unwrap();
-    watches_only_the_entries(&strict_trio(dir.path(), Settings::default()));
+    watches_only_the_entries(&strict_trio(dir.path(), RespSettings::default()));
 }
 
 #[apply(simulated)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde_json::json;
 use tempfile::TempDir;
 use tombolo_node::{Consistency, Evict, Node};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::retry_until_ok;
@@ -19,14 +19,14 @@ use crate::support::{Client, Server, heal, strict_trio, until, wait_until_health
 
 /// Starts three voters. The directory comes first in the result, so that `let (dir, servers) = …`
 /// drops it after the servers.
-fn trio_with(settings: Settings) -> (TempDir, [Server; 3]) {
+fn trio_with(settings: RespSettings) -> (TempDir, [Server; 3]) {
     let dir = tempfile::tempdir().unwrap();
     let servers = strict_trio(dir.path(), settings);
     (dir, servers)
 }
 
 fn trio() -> (TempDir, [Server; 3]) {
-    trio_with(Settings::default())
+    trio_with(RespSettings::default())
 }
 
 /// Cuts a server off from the others.
@@ -63,7 +63,7 @@ fn a_read_on_any_node_sees_the_latest_write() {
 #[apply(simulated)]
 fn a_minority_refuses_every_read_and_write_while_an_ordered_table_goes_on() {
     let ack_timeout = Duration::from_secs(1);
-    let (_dir, servers) = trio_with(Settings { ack_timeout, ..Settings::default() });
+    let (_dir, servers) = trio_with(RespSettings { ack_timeout, ..RespSettings::default() });
     let mut majority = servers[0].connect();
     retry_until_ok(&mut majority, "tombolo create cache consistency ordered index 2");
     retry_until_ok(
@@ -219,7 +219,7 @@ fn a_large_collection_is_deleted_and_filled_again_at_once() {
 #[apply(simulated)]
 fn a_full_strict_table_refuses_writes_whatever_the_eviction_policy_is() {
     let maxmemory_policy = Some("allkeys-lru".parse::<Evict>().unwrap());
-    let (_dir, servers) = trio_with(Settings { maxmemory_policy, ..Settings::default() });
+    let (_dir, servers) = trio_with(RespSettings { maxmemory_policy, ..RespSettings::default() });
     let mut client = servers[1].connect();
     client.ask("config set maxmemory-policy allkeys-lfu", "+OK|");
     client.ask("select 4", "+OK|");
@@ -254,7 +254,7 @@ fn every_node_saves_the_number_of_a_table_that_merges_without_waiting_for_its_in
 #[apply(simulated)]
 fn a_server_with_strict_databases_waits_for_nodes_with_a_data_directory() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = Settings { consistency: Consistency::Strict, ..Settings::default() };
+    let settings = RespSettings { consistency: Consistency::Strict, ..RespSettings::default() };
     let learner = Server::built(Node::builder().name("n1"), settings.clone(), false);
     assert!(learner.connect().line().contains("--data-dir"));
     let _voters = ["n2", "n3"].map(|name| {

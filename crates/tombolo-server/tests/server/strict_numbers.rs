@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tombolo_io::task;
 use tombolo_node::{Node, StartError, StopReason};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::disk::Health;
 use tombolo_world::process::Process;
 use tombolo_world::{apply, simulated};
@@ -90,7 +90,7 @@ fn a_flushall_that_a_minority_refuses_empties_no_database() {
 
 #[apply(simulated)]
 fn a_flushall_that_waits_for_a_heal_empties_a_database_that_the_majority_has_made() {
-    let settings = Settings { strict_databases: vec![7], ..Settings::default() };
+    let settings = RespSettings { strict_databases: vec![7], ..RespSettings::default() };
     let fleet = Fleet::with("n1 n2 n3", settings);
     fleet["n1"].connect().ask("tombolo create first consistency strict", "+OK|");
     fleet.until_voters("n3", "n1 n2 n3");
@@ -202,7 +202,7 @@ fn a_node_that_does_not_serve_ends_its_http_watches_and_begins_none() {
 
 #[apply(simulated)]
 fn a_fixed_number_needs_no_absent_node_and_is_never_another_table() {
-    let settings = Settings { strict_databases: vec![7], ..Settings::default() };
+    let settings = RespSettings { strict_databases: vec![7], ..RespSettings::default() };
     let fleet = Fleet::with("n1 n2 n3", settings);
     fleet["n1"].connect().ask("tombolo create first consistency strict", "+OK|");
     fleet.until_voters("n3", "n1 n2 n3");
@@ -218,7 +218,7 @@ fn a_fixed_number_needs_no_absent_node_and_is_never_another_table() {
 
 #[apply(simulated)]
 fn a_number_that_only_some_nodes_have_fixed_needs_the_others() {
-    let settings = Settings { strict_databases: vec![7], ..Settings::default() };
+    let settings = RespSettings { strict_databases: vec![7], ..RespSettings::default() };
     let mut fleet = Fleet::with("n1 n2", settings);
     fleet.settings.strict_databases.clear();
     fleet.start("n3");
@@ -401,7 +401,7 @@ fn a_node_that_serves_only_strict_tables_does_not_deny_a_function() {
 #[apply(simulated)]
 fn a_node_without_a_disk_makes_no_other_table_of_a_number_while_its_peer_reads_the_log() {
     let dir = tempfile::tempdir().unwrap();
-    let start = |builder| Server::built(builder, Settings::default(), false);
+    let start = |builder| Server::built(builder, RespSettings::default(), false);
     let voter = || Node::builder().name("n1").data_dir(dir.path());
     let first = start(voter());
     first.connect().ask(LOCKS, "+OK|");
@@ -423,7 +423,7 @@ fn a_node_without_a_disk_makes_no_other_table_of_a_number_while_its_peer_reads_t
 fn slow_log() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let builder = Node::builder().name("n1").data_dir(dir.path());
-    Server::built(builder, Settings::default(), false).connect().ask(LOCKS, "+OK|");
+    Server::built(builder, RespSettings::default(), false).connect().ask(LOCKS, "+OK|");
     let set_disk = |health| *Process::running().unwrap().machine.disk.health.lock() = health;
     set_disk(Health::Hanging);
     task::spawn_blocking(move || {
@@ -449,7 +449,7 @@ fn a_dropped_start_keeps_others_from_the_log_that_it_still_reads() {
 
 #[apply(simulated)]
 fn a_start_that_reads_for_long_still_learns_that_its_name_is_taken() {
-    let first = Server::built(Node::builder().name("n1"), Settings::default(), false);
+    let first = Server::built(Node::builder().name("n1"), RespSettings::default(), false);
     let dir = slow_log();
     let twin = Node::builder().name("n1").listen(any_port()).data_dir(dir.path());
     let started = task::block_on(twin.join([first.node.status().address]).start());

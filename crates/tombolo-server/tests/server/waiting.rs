@@ -3,12 +3,12 @@
 use crate::support::trio_with;
 use tombolo_node::Ack;
 
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 #[apply(simulated)]
 fn wait_counts_the_nodes_that_have_an_increment_of_the_leader() {
-    let servers = trio_with(&Settings { ack: Ack::Local, ..Settings::default() });
+    let servers = trio_with(&RespSettings { ack: Ack::Local, ..RespSettings::default() });
     let mut client = servers[1].connect();
     client.ask("tombolo receipt", "$-1|");
     client.ask("incr count", ":1|");

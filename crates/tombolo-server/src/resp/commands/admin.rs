@@ -37,7 +37,7 @@ use crate::admin::{
 use crate::databases;
 use crate::resp::clients::{REFILL_FACTOR, TimedPause};
 use crate::resp::session::Session;
-use crate::resp::settings::Settings;
+use crate::resp::settings::RespSettings;
 use crate::resp::{conflict_functions, failure};
 use crate::table_spec::{self, ConfigChanges, ConfigField, TableSpec};
 use crate::time::millis;
@@ -523,7 +523,7 @@ async fn revoke_leases(
 ) -> CommandResult {
     let ids = args.from(3).map(admin::parse_lease_id).collect::<Result<Vec<_>, _>>()?;
     let table = admin::lease_table(session.server().node(), &name_from_arg(args.at(2)))?;
-    let Settings { ack, ack_timeout, .. } = *session.server().settings();
+    let RespSettings { ack, ack_timeout, .. } = *session.server().settings();
     let (revoked, receipt) = admin::revoke_leases(&table, &ids, ack, ack_timeout).await?;
     session.writes_mut().record_settled_write(&table, receipt);
     reply.count(revoked);
@@ -684,7 +684,7 @@ async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer)
     if table.is_typed() && matches!(choice, Choice::Value(_)) {
         return Err(failure::typed());
     }
-    let Settings { ack, ack_timeout, .. } = *session.server().settings();
+    let RespSettings { ack, ack_timeout, .. } = *session.server().settings();
     match admin::resolve(&table, args.at(3), choice, expected.as_deref(), ack, ack_timeout).await {
         Err(AdminFailure::Outdated(_)) => reply.null(),
         resolved => {
@@ -698,7 +698,7 @@ async fn resolve(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer)
 async fn undo(session: &mut Session, args: Args<'_>, reply: &mut ReplyBuffer) -> CommandResult {
     let is_unrestricted = session.login().is_unrestricted();
     let tables = admin::tables_in_conflict(session.server().node(), None, is_unrestricted)?;
-    let Settings { ack, ack_timeout, .. } = *session.server().settings();
+    let RespSettings { ack, ack_timeout, .. } = *session.server().settings();
     let id = quoted(args.at(2), 64);
     let (table, receipt) = admin::undo(&tables, &id, ack, ack_timeout).await?;
     session.writes_mut().record_settled_write(&table, receipt);

@@ -22,7 +22,7 @@ use tombolo_redis::PendingMessage;
 use tombolo_redis::protocol::ReplyBuffer;
 
 use crate::resp::failure;
-use crate::resp::settings::Settings;
+use crate::resp::settings::RespSettings;
 
 /// Initial capacity of the list of pending replies: enough for a short pipeline of writes.
 const INITIAL_PENDING_CAPACITY: usize = 16;
@@ -189,7 +189,7 @@ impl WriteTracker {
     /// `offset` is the start of some reply in the buffer. It is updated if that reply moves.
     pub(crate) async fn settle(
         &mut self,
-        settings: &Settings,
+        settings: &RespSettings,
         reply: &mut ReplyBuffer,
         offset: Option<&mut usize>,
     ) -> Vec<usize> {
@@ -218,7 +218,7 @@ impl WriteTracker {
 
     async fn refuse_unacknowledged(
         &self,
-        settings: &Settings,
+        settings: &RespSettings,
         reply: &mut ReplyBuffer,
         mut offset: Option<&mut usize>,
     ) -> Vec<usize> {

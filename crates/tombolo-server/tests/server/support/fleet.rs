@@ -12,7 +12,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tombolo_node::status::{ClusterState, StrictStatus};
 use tombolo_node::{FailoverScope, Node};
-use tombolo_server::resp::Settings;
+use tombolo_server::resp::RespSettings;
 
 use super::{Client, Server, until};
 
@@ -21,7 +21,7 @@ pub struct Fleet {
     running: BTreeMap<String, Server>,
     /// The latest address of each node, also of those that are stopped.
     addresses: BTreeMap<String, String>,
-    pub settings: Settings,
+    pub settings: RespSettings,
     /// The setting `expect` of the nodes that start.
     pub expect: Option<usize>,
     /// The bootstrap timeout of the nodes that start, if it is not the default.
@@ -33,14 +33,14 @@ pub struct Fleet {
 
 impl Fleet {
     pub fn new(nodes: &str) -> Fleet {
-        Fleet::with(nodes, Settings::default())
+        Fleet::with(nodes, RespSettings::default())
     }
 
-    pub fn with(nodes: &str, settings: Settings) -> Fleet {
+    pub fn with(nodes: &str, settings: RespSettings) -> Fleet {
         Fleet::scoped(nodes, settings, FailoverScope::Cluster)
     }
 
-    pub fn scoped(nodes: &str, settings: Settings, scope: FailoverScope) -> Fleet {
+    pub fn scoped(nodes: &str, settings: RespSettings, scope: FailoverScope) -> Fleet {
         let (running, addresses, disks) = Default::default();
         let mut fleet = Fleet {
             running,
@@ -70,7 +70,7 @@ impl Fleet {
             let builder =
                 self.bootstrap_timeout.into_iter().fold(builder, |it, at| it.bootstrap_timeout(at));
             // The HTTP port finds its Redis server by `activity`, so no two nodes may share one.
-            let settings = Settings { activity: Arc::default(), ..self.settings.clone() };
+            let settings = RespSettings { activity: Arc::default(), ..self.settings.clone() };
             let server = Server::built(builder, settings, true);
             self.addresses.insert(name.to_owned(), server.node.status().address);
             self.running.insert(name.to_owned(), server);

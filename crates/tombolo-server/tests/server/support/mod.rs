@@ -26,7 +26,7 @@ use tombolo_node::{Consistency, Node, NodeBuilder};
 use tombolo_redis::client::{Batch, Reply};
 use tombolo_server::{
     http,
-    resp::{self, Address, SentinelPort, Settings},
+    resp::{self, Address, RespSettings, SentinelPort},
 };
 use wire::Wire;
 
@@ -43,7 +43,7 @@ pub struct Server {
 }
 
 impl Server {
-    pub fn start(settings: Settings) -> Server {
+    pub fn start(settings: RespSettings) -> Server {
         Server::named("n1", &[], settings, true)
     }
 
@@ -51,7 +51,7 @@ impl Server {
     pub fn named(
         name: &str,
         join: &[&Server],
-        settings: Settings,
+        settings: RespSettings,
         fault_injection: bool,
     ) -> Server {
         let join = join.iter().map(|other| other.node.status().address).collect();
@@ -62,20 +62,20 @@ impl Server {
     pub fn joining(
         name: &str,
         join: Vec<String>,
-        settings: Settings,
+        settings: RespSettings,
         fault_injection: bool,
     ) -> Server {
         Server::built(Node::builder().name(name).join(join), settings, fault_injection)
     }
 
-    pub fn built(builder: NodeBuilder, settings: Settings, fault_injection: bool) -> Server {
+    pub fn built(builder: NodeBuilder, settings: RespSettings, fault_injection: bool) -> Server {
         Server::serving(builder, settings, fault_injection, None)
     }
 
     /// With `named_after_loss`, the node is also a Sentinel for the name `shop`.
     pub fn serving(
         builder: NodeBuilder,
-        settings: Settings,
+        settings: RespSettings,
         fault_injection: bool,
         named_after_loss: Option<Duration>,
     ) -> Server {
@@ -315,17 +315,17 @@ fn show(bytes: &[u8]) -> String {
 
 /// One node, and a client of it.
 pub fn server() -> (Server, Client) {
-    let server = Server::start(Settings::default());
+    let server = Server::start(RespSettings::default());
     let client = server.connect();
     (server, client)
 }
 
 /// Three nodes that are linked. The first one leads.
 pub fn trio() -> [Server; 3] {
-    trio_with(&Settings::default())
+    trio_with(&RespSettings::default())
 }
 
-pub fn trio_with(settings: &Settings) -> [Server; 3] {
+pub fn trio_with(settings: &RespSettings) -> [Server; 3] {
     let one = Server::start(settings.clone());
     let [two, three] =
         ["n2", "n3"].map(|name| Server::named(name, &[&one], settings.clone(), true));
@@ -335,8 +335,8 @@ pub fn trio_with(settings: &Settings) -> [Server; 3] {
 }
 
 /// Three voters whose numbered databases are strict, with their data directories in `dir`.
-pub fn strict_trio(dir: &Path, settings: Settings) -> [Server; 3] {
-    let settings = Settings { consistency: Consistency::Strict, ..settings };
+pub fn strict_trio(dir: &Path, settings: RespSettings) -> [Server; 3] {
+    let settings = RespSettings { consistency: Consistency::Strict, ..settings };
     let start = |name: &str, join: Option<&Server>| {
         let builder = Node::builder().name(name).data_dir(dir.join(name)).strict_numbers(0..16);
         let join = join.map(|other| other.node.status().address);
@@ -358,8 +358,8 @@ pub fn strict_trio(dir: &Path, settings: Settings) -> [Server; 3] {
 
 /// Two nodes that are linked.
 pub fn pair() -> [Server; 2] {
-    let one = Server::start(Settings::default());
-    let two = Server::named("n2", &[&one], Settings::default(), true);
+    let one = Server::start(RespSettings::default());
+    let two = Server::named("n2", &[&one], RespSettings::default(), true);
     let both = [one, two];
     wait_until_healthy(&both);
     both
