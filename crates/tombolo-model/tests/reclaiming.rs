@@ -23,11 +23,12 @@ fn each_wrong_variant_of_reclaiming_is_refuted() {
 }
 
 #[test]
-fn each_excuse_of_reclaiming_is_needed() {
-    for limits in configurations::EXCUSED {
-        let excuse = limits.denied;
-        let found =
-            explore(limits).counterexample.unwrap_or_else(|| panic!("{excuse:?} is never needed"));
-        println!("{excuse:?}: {found:?}");
+fn each_exemption_of_reclaiming_is_needed() {
+    for limits in configurations::WITHOUT_AN_EXEMPTION {
+        let exemption = limits.denied;
+        let found = explore(limits)
+            .counterexample
+            .unwrap_or_else(|| panic!("{exemption:?} is never needed"));
+        println!("{exemption:?}: {found:?}");
     }
 }

@@ -116,7 +116,7 @@ fn forgetting_a_dead_machine_lets_the_others_bootstrap_despite_expect() {
         let advice = "2 of 3 expected nodes are linked, counting this one; this node continues \
                       automatically";
         wait_until("advice", || nodes[0].request("GET", "/ready").body.contains(advice));
-        assert_eq!(run(&nodes[0], &["forget", "stranger"]).0, 1);
+        assert_eq!(run(&nodes[0], &["forget", "no-such-node"]).0, 1);
         assert_eq!(run(&nodes[0], &["forget", "n3"]).0, 0);
         for node in &nodes {
             let value = Reply::Bulk(Some(noise(1, 5_000)));

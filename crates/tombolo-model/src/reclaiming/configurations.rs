@@ -1,7 +1,7 @@
 //! The configurations in which rule "Expired collections" must hold, and those that refute its
 //! wrong variants.
 
-use super::{Excuse, Limits, Step, Variant};
+use super::{Exemption, Limits, Step, Variant};
 
 const TWO: Limits = Limits {
     nodes: 2,
@@ -89,11 +89,11 @@ pub const WRONG: &[Limits] = &[
     Limits { wrong: &[Variant::WinnerGoesFirst], ..ALL_STORE },
 ];
 
-/// One configuration for each excuse, in which the rule breaks a promise without it.
-pub const EXCUSED: &[Limits] = &[
-    Limits { denied: Some(Excuse::WrittenAnew), ..TTL_UPDATE },
-    Limits { denied: Some(Excuse::ElementMissed), ..TWO },
-    Limits { denied: Some(Excuse::SiblingHidden), ..TWO },
-    Limits { denied: Some(Excuse::LoserOutlives), prelude: OUTRANKED, ..AFTER_EXPIRY },
-    Limits { denied: Some(Excuse::TtlRecordRefused), ..THREE_WITH_OPS },
+/// One configuration for each exemption, in which the rule breaks a promise without it.
+pub const WITHOUT_AN_EXEMPTION: &[Limits] = &[
+    Limits { denied: Some(Exemption::WrittenAnew), ..TTL_UPDATE },
+    Limits { denied: Some(Exemption::ElementMissed), ..TWO },
+    Limits { denied: Some(Exemption::SiblingHidden), ..TWO },
+    Limits { denied: Some(Exemption::LoserOutlives), prelude: OUTRANKED, ..AFTER_EXPIRY },
+    Limits { denied: Some(Exemption::TtlRecordRefused), ..THREE_WITH_OPS },
 ];

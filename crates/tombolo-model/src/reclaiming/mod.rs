@@ -13,12 +13,12 @@
 //! Not modelled are: forgetting reclaimed dots, clock drift, interrupted syncs, the resolution of
 //! siblings, and the TTL record that the writer of a new element repeats during a partition.
 //!
-//! The promises to the user are listed in [`Violation`], and their exceptions in [`Excuse`]. From
-//! every state, all pairs sync until nothing changes, in two orders. The result is a state of the
-//! search too, whatever the order.
+//! The promises to the user are listed in [`Violation`], and their exceptions in [`Exemption`].
+//! From every state, all pairs sync until nothing changes, in two orders. The result is a state of
+//! the search too, whatever the order.
 
 pub mod configurations;
-mod excuses;
+mod exemptions;
 mod promises;
 mod rule;
 mod state;
@@ -29,7 +29,7 @@ use std::hash::BuildHasher;
 use foldhash::HashSet;
 use foldhash::fast::FixedState;
 
-pub use excuses::Excuse;
+pub use exemptions::Exemption;
 pub use promises::Violation;
 use state::State;
 pub use state::Step;
@@ -98,13 +98,13 @@ pub struct Limits {
     pub prelude: &'static [Step],
     /// The wrong variants that are active.
     pub wrong: &'static [Variant],
-    /// An excuse that does not count, so that the search finds its trace.
-    pub denied: Option<Excuse>,
+    /// An exemption that does not count, so that the search finds its trace.
+    pub denied: Option<Exemption>,
 }
 
 impl Limits {
-    fn allows(&self, excuse: Excuse) -> bool {
-        self.denied != Some(excuse)
+    fn allows(&self, exemption: Exemption) -> bool {
+        self.denied != Some(exemption)
     }
 }
 

@@ -4,16 +4,16 @@
 //! After the syncs, every node must show the elements that B's client saw.
 //!
 //! [`Violation`] lists the promises. They have documented exceptions, each of which is an
-//! [`Excuse`]. A test checks that every excuse is needed.
+//! [`Exemption`]. A test checks that every exemption is needed.
 
 use std::rc::Rc;
 
 use super::Limits;
-use super::excuses::Excuse;
+use super::exemptions::Exemption;
 use super::rule::{Dots, History, Replica, each};
 use super::state::State;
 
-/// A broken promise. [`Excuse`] lists the exceptions.
+/// A broken promise. [`Exemption`] lists the exceptions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Violation {
     /// Syncs never come to an end, or the nodes hold different entries at their end.
@@ -30,11 +30,11 @@ pub enum Violation {
     ExpiredElementShows,
 }
 
-/// The excuses for [`Violation::ExtendedElementLost`].
-const MAY_LOSE: &[Excuse] = &[Excuse::WrittenAnew];
-/// The excuses for [`Violation::ExpiredElementShows`], beside those that are part of a
+/// The exemptions for [`Violation::ExtendedElementLost`].
+const MAY_LOSE: &[Exemption] = &[Exemption::WrittenAnew];
+/// The exemptions for [`Violation::ExpiredElementShows`], beside those that are part of a
 /// [`TtlRecordFacts`].
-const MAY_SHOW: &[Excuse] = &[Excuse::SiblingHidden];
+const MAY_SHOW: &[Exemption] = &[Exemption::SiblingHidden];
 
 /// The facts about a TTL record that only the promises use.
 #[derive(Clone, Copy, Hash)]
@@ -75,7 +75,7 @@ fn is_settled(nodes: &mut [Replica; 3], pairs: &[(usize, usize)], history: &Hist
 
 impl State {
     pub fn note_freed(&mut self, seen: Dots, history: &History<'_>, limits: &Limits) {
-        if !limits.allows(Excuse::ElementMissed) {
+        if !limits.allows(Exemption::ElementMissed) {
             return;
         }
         let known = each(seen).fold(seen, |known, dot| known | history.writes[dot].removes);
@@ -103,14 +103,14 @@ impl State {
     pub fn check(&self, pairs: &[(usize, usize)], limits: &Limits) -> Result<(), Violation> {
         let history = History::new(&self.writes, self.now, limits);
         let mut nodes = self.nodes;
-        let mut excused = self.excused;
+        let mut exempt = self.exempt;
         let converges = (0..20).any(|_| is_settled(&mut nodes, pairs, &history))
             && nodes[..limits.nodes].iter().all(|node| node.live == nodes[0].live);
-        excused[Excuse::WrittenAnew] = self.outranked(&history);
+        exempt[Exemption::WrittenAnew] = self.outranked(&history);
         let shown = history.shown(nodes[0].live);
         let read = history.read(nodes[0].live);
-        let lost = self.kept_alive(&history) & !shown & !excused.any_of(MAY_LOSE, limits);
-        let expired = self.expired(&history) & read & !excused.any_of(MAY_SHOW, limits);
+        let lost = self.kept_alive(&history) & !shown & !exempt.any_of(MAY_LOSE, limits);
+        let expired = self.expired(&history) & read & !exempt.any_of(MAY_SHOW, limits);
         let changes =
             |away| self.shown_without(away, limits, &history).is_some_and(|it| it != read);
         let checks = [

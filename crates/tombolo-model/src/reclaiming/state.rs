@@ -9,7 +9,7 @@
 
 use std::rc::Rc;
 
-use super::excuses::{Excuse, Excused};
+use super::exemptions::{ExemptElements, Exemption};
 use super::promises::TtlRecordFacts;
 use super::rule::{Dots, History, Kind, NEVER, Replica, TtlRecord, Write, each, select};
 use super::{Limits, Variant};
@@ -62,7 +62,7 @@ pub struct State {
     refused: [Dots; 3],
     /// The TTL records that garbage collection has freed together with a greater one.
     pub beaten: Dots,
-    pub excused: Excused,
+    pub exempt: ExemptElements,
     /// The facts about each TTL record, in the order of their writing.
     pub ttl_facts: Rc<Vec<TtlRecordFacts>>,
     /// True for a node that was equal to all others, and has done nothing but garbage collection
@@ -236,7 +236,7 @@ impl State {
         let Replica { seen, live, .. } = self.nodes[node];
         self.refused[node] &= !live;
         if before & history.ttl_records & !live != 0 {
-            self.excused[Excuse::SiblingHidden] |=
+            self.exempt[Exemption::SiblingHidden] |=
                 history.hidden_siblings(before) & history.shown(before & live);
         }
         for gained in self.ttl_facts.iter().filter(|it| live & !before & 1 << it.dot != 0) {
@@ -311,11 +311,12 @@ impl State {
         limits: &Limits,
     ) {
         let Replica { seen, live, reclaimed, .. } = self.nodes[node];
-        let counts = history.winner(live).filter(|_| limits.allows(Excuse::LoserOutlives));
+        let counts = history.winner(live).filter(|_| limits.allows(Exemption::LoserOutlives));
         let outranks =
             |dot| counts.is_some_and(|it| history.ttl_record(dot) > history.ttl_record(it));
         let outlived = select(reclaimed & history.ttl_records, outranks);
-        let refused = if limits.allows(Excuse::TtlRecordRefused) { self.refused[node] } else { 0 };
+        let refused =
+            if limits.allows(Exemption::TtlRecordRefused) { self.refused[node] } else { 0 };
         let known = seen & history.ttl_records & !refused & !outlived;
         let facts = TtlRecordFacts::new(self.writes.len(), known, history.shown(live));
         Rc::make_mut(&mut self.ttl_facts).push(facts);

@@ -194,7 +194,7 @@ impl World {
     /// Returns the keys that the commands may use.
     fn keys_of(&self, batch: &ClientBatch) -> Vec<String> {
         let uses = |key: &&str| {
-            batch.commands.iter().any(|words| words.len() == 1 || words.iter().any(|it| it == key))
+            batch.commands.iter().any(|args| args.len() == 1 || args.iter().any(|it| it == key))
         };
         self.clients.workload.keys().filter(uses).map(str::to_string).collect()
     }

@@ -31,7 +31,7 @@ impl ClientBatch {
             return call(&self.commands, self.mode != SendMode::Pipeline);
         }
         let head = ["EVAL", SCRIPT, "0"].map(str::to_string).into_iter();
-        call(&[head.chain(self.commands.iter().map(|words| words.join(" "))).collect()], false)
+        call(&[head.chain(self.commands.iter().map(|args| args.join(" "))).collect()], false)
     }
 
     /// Returns the reply to each command, given the output of [`executor::serve`].

@@ -17,8 +17,8 @@ pub(crate) enum Reply {
 
 /// Encodes a command as a client sends it.
 pub(crate) fn encode(command: &[String]) -> Vec<u8> {
-    let words = command.iter().map(|word| format!("${}\r\n{word}\r\n", word.len()));
-    format!("*{}\r\n{}", command.len(), words.collect::<String>()).into_bytes()
+    let args = command.iter().map(|arg| format!("${}\r\n{arg}\r\n", arg.len()));
+    format!("*{}\r\n{}", command.len(), args.collect::<String>()).into_bytes()
 }
 
 impl Reply {

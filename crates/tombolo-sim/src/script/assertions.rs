@@ -39,37 +39,37 @@ pub(super) const COMMANDS: [&str; 27] = [
     "caught-up",
 ];
 
-pub(super) fn check(world: &mut World, words: &[&str]) -> Checked {
-    let number = |at: usize| words[at].parse::<usize>().expect("a number");
-    match words[0] {
-        "resolutions" => check_resolutions(world, words[1], number(2)),
+pub(super) fn check(world: &mut World, args: &[&str]) -> Checked {
+    let number = |at: usize| args[at].parse::<usize>().expect("a number");
+    match args[0] {
+        "resolutions" => check_resolutions(world, args[1], number(2)),
         "stopped" | "runs" => {
             // Use the node's latest process, even if that process has ended.
             let last = world.procs.iter().rposition(|process| process.node_index == number(1));
             let last = last.expect("the node ran");
             let runs = world.procs[last].alive;
-            require(world, last, runs == (words[0] == "runs"), || format!("it runs: {runs}"))
+            require(world, last, runs == (args[0] == "runs"), || format!("it runs: {runs}"))
         }
         _ => {
             let process = running(world, number(1));
-            check_on(world, process, words)
+            check_on(world, process, args)
         }
     }
 }
 
-fn check_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
-    let found = match words[0] {
-        "expect" | "siblings" => values(world, process, words),
+fn check_on(world: &mut World, process: usize, args: &[&str]) -> Checked {
+    let found = match args[0] {
+        "expect" | "siblings" => values(world, process, args),
         "merge-blocked" | "merge-allowed" | "open" | "closed" | "missing" => {
-            of_view(world, process, words)
+            of_view(world, process, args)
         }
         "finds-clock-wrong" => {
-            let peer = running(world, words[2].parse().expect("a node"));
+            let peer = running(world, args[2].parse().expect("a node"));
             let peer = &world.procs[peer].id;
             let node = &world.procs[process].node;
             let mut errors = node.clock_errors().into_iter();
             let off = errors.any(|(id, error)| id == *peer && node.clock().is_wrong(error));
-            if off { words[2].to_string() } else { "nobody".to_string() }
+            if off { args[2].to_string() } else { "nobody".to_string() }
         }
         "gone" => {
             let tables = world.procs[process].node.table_views();
@@ -110,24 +110,24 @@ fn check_on(world: &mut World, process: usize, words: &[&str]) -> Checked {
     };
     // Commands such as `acked N` have no argument for the expected value: the command name is that
     // value.
-    let expected = match words[0] {
-        "siblings" => words[3..].join(" "),
-        _ if words.len() > 2 => words[words.len() - 1].to_string(),
+    let expected = match args[0] {
+        "siblings" => args[3..].join(" "),
+        _ if args.len() > 2 => args[args.len() - 1].to_string(),
         word => word.to_string(),
     };
     require(world, process, found == expected, || format!("found {found}"))
 }
 
 /// Returns the visible value of a key, or all its visible values.
-fn values(world: &mut World, process: usize, words: &[&str]) -> String {
+fn values(world: &mut World, process: usize, args: &[&str]) -> String {
     let now = world.refresh_time(process);
     let table = world.table_id(process, 0);
     let tables = world.procs[process].node.tables();
     let table_config = tables.config_of(table).expect("the table is there");
-    let key = words[2].as_bytes();
+    let key = args[2].as_bytes();
     let visible = tables.with_table(table, |t| t.visible(key, now)).unwrap_or_default();
     let text = |value: &[u8]| String::from_utf8_lossy(value).into_owned();
-    if words[0] == "expect" {
+    if args[0] == "expect" {
         return shown(&table_config.policy, &visible).map_or("-".to_string(), text);
     }
     let values = visible.iter().filter_map(|entry| entry.value.as_deref());
@@ -137,23 +137,23 @@ fn values(world: &mut World, process: usize, words: &[&str]) -> String {
     values.join(" ")
 }
 
-fn of_view(world: &World, process: usize, words: &[&str]) -> String {
+fn of_view(world: &World, process: usize, args: &[&str]) -> String {
     let views = world.procs[process].node.table_views();
     let table = world.table_id(process, 0);
     let view: Option<&TableView> = views.iter().find(|view| view.id == table);
     let view = view.expect("the table is there");
-    match words[0] {
+    match args[0] {
         "missing" => view.missing.len().to_string(),
         "open" | "closed" if view.writable => "open".to_string(),
         "open" | "closed" => "closed".to_string(),
         word => {
-            let peer = running(world, words[2].parse().expect("a node"));
+            let peer = running(world, args[2].parse().expect("a node"));
             let peer = world.procs[peer].incarnation;
             let is_blocked = view.blocked.iter().any(|merge| merge.peer == peer);
             // Return the expected word if the test holds, so that the caller's single comparison
             // passes.
             let is_expected = is_blocked == (word == "merge-blocked");
-            if is_expected { words[2].to_string() } else { "the other".to_string() }
+            if is_expected { args[2].to_string() } else { "the other".to_string() }
         }
     }
 }

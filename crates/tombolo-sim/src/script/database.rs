@@ -25,33 +25,33 @@ pub(super) const COMMANDS: [&str; 13] = [
     "read",
 ];
 
-pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
-    if ["database", "streams"].contains(&words[0]) {
+pub(super) fn run(world: &mut World, args: &[&str]) -> Checked {
+    if ["database", "streams"].contains(&args[0]) {
         world.config.database = true;
-        world.config.streams = words[0] == "streams";
-        let TableConfig { consistency, evict, .. } = parse_config(&words[1..]);
+        world.config.streams = args[0] == "streams";
+        let TableConfig { consistency, evict, .. } = parse_config(&args[1..]);
         world.config.tables[0] = TableConfig { evict, ..TableConfig::database(consistency) };
         return Ok(());
     }
-    if words[0] == "no-faults" {
+    if args[0] == "no-faults" {
         world.config.fault_free = true;
         return Ok(());
     }
-    let process = running(world, words[1].parse().expect("a node"));
-    if words[0] == "await-frozen" {
+    let process = running(world, args[1].parse().expect("a node"));
+    if args[0] == "await-frozen" {
         return world.wait_for_frozen_shards(process);
     }
-    if words[0] == "watch-key" {
-        world.watch_key(process, words[2].to_string());
+    if args[0] == "watch-key" {
+        world.watch_key(process, args[2].to_string());
         return Ok(());
     }
-    if words[0] == "limit" {
-        world.procs[process].node.tables().limit.set(words[2].parse().ok());
+    if args[0] == "limit" {
+        world.procs[process].node.tables().limit.set(args[2].parse().ok());
         return Ok(());
     }
-    if ["low-memory", "over-limit"].contains(&words[0]) {
+    if ["low-memory", "over-limit"].contains(&args[0]) {
         let pressure =
-            if words[0] == "low-memory" { MemoryPressure::High } else { MemoryPressure::Over };
+            if args[0] == "low-memory" { MemoryPressure::High } else { MemoryPressure::Over };
         world.procs[process].node.tables().pressure.set(pressure);
         return Ok(());
     }
@@ -60,9 +60,9 @@ pub(super) fn run(world: &mut World, words: &[&str]) -> Checked {
         Some(span) => (now + span.parse::<u64>().expect("a number")).to_string(),
         None => word.to_string(),
     };
-    let parts = words[2..].split(|word| [";", "="].contains(word));
-    let commands: Vec<Command> = parts.map(|words| words.iter().map(word).collect()).collect();
-    let mode = match words[0] {
+    let parts = args[2..].split(|word| [";", "="].contains(word));
+    let commands: Vec<Command> = parts.map(|args| args.iter().map(word).collect()).collect();
+    let mode = match args[0] {
         "read" => {
             let found = match world.read(process, now, &commands[..1]).remove(0) {
                 Reply::Integer(number) => vec![number.to_string()],

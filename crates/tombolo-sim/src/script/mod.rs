@@ -126,8 +126,8 @@ pub fn play(nodes: usize, script: &str) -> Result<(), String> {
             continue;
         }
         world.trace.record(world.now, &[], || format!("--- {line}"));
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let done = command(&mut world, &words).and_then(|()| world.settle_step());
+        let args: Vec<&str> = line.split_whitespace().collect();
+        let done = command(&mut world, &args).and_then(|()| world.settle_step());
         if let Err(violation) = done {
             let lines: Vec<String> = world.trace.lines().iter().map(ToString::to_string).collect();
             let text = format!("{}\nline {}: {line}: {violation}", lines.join("\n"), number + 1);
@@ -137,24 +137,24 @@ pub fn play(nodes: usize, script: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn command(world: &mut World, words: &[&str]) -> Checked {
-    let number = |at: usize| words[at].parse::<usize>().expect("a number");
-    match words[0] {
+fn command(world: &mut World, args: &[&str]) -> Checked {
+    let number = |at: usize| args[at].parse::<usize>().expect("a number");
+    match args[0] {
         "fails" => {
-            let done = command(world, &words[1..]);
+            let done = command(world, &args[1..]);
             let involved = Vec::new();
             let text = "it did not fail".to_string();
             return done.err().map(drop).ok_or(Violation { invariant: SCRIPT, involved, text });
         }
-        "config" => world.config.tables[0] = parse_config(&words[1..]),
+        "config" => world.config.tables[0] = parse_config(&args[1..]),
         "sites" => world.config.sites = number(1),
         "expected" => world.config.expect = Some(number(1)),
         "separate-pieces" => world.config.separate_pieces = true,
         "proxied" => world.config.proxied = true,
         "garbage-budget" => world.config.waiting_bytes = number(1),
         "start" | "restart" | "twin" => {
-            let all = words[1] == "all";
-            let nodes = if all { world.config.nodes } else { words.len() - 1 };
+            let all = args[1] == "all";
+            let nodes = if all { world.config.nodes } else { args.len() - 1 };
             for at in 0..nodes {
                 let process = world.start(if all { at } else { number(at + 1) });
                 start_up(world, process);
@@ -166,31 +166,31 @@ fn command(world: &mut World, words: &[&str]) -> Checked {
         "reject" => world.reject(number(1), number(2)),
         "cut-one-way" => world.cut_one_way(number(1), number(2)),
         "heal" => world.heal(number(1), number(2)),
-        "clock" => world.clocks[number(1)].offset = words[2].parse().expect("a number"),
-        "wrong-clock" => world.clocks[number(1)].wrong = words[2].parse().expect("a number"),
+        "clock" => world.clocks[number(1)].offset = args[2].parse().expect("a number"),
+        "wrong-clock" => world.clocks[number(1)].wrong = args[2].parse().expect("a number"),
         "drain" => return world.drain(),
-        "sync-until" => return sync_until(world, words),
+        "sync-until" => return sync_until(world, args),
         "watch" => world.watch(number(1)),
         "watchers-agree" => return world.check_watchers_of(number(1)),
         "has-config" => {
             let process = running(world, number(1));
             let table_config = world.procs[process].node.tables().config_of(TableId::of("t0"));
-            let agrees = table_config.as_ref() == Some(&parse_config(&words[2..]));
+            let agrees = table_config.as_ref() == Some(&parse_config(&args[2..]));
             return require(world, process, agrees, || format!("it is {table_config:?}"));
         }
         "wait" => return wait(world, number(1)),
         "one-leader" => return world.check_leaders(),
-        "pass" => world.now += count(words[1]),
+        "pass" => world.now += count(args[1]),
         "settle" => return world.settle(),
-        "link" if words[1] == "all" => {
+        "link" if args[1] == "all" => {
             let alive = world.alive();
             for (at, a) in alive.iter().enumerate() {
                 alive[..at].iter().for_each(|b| world.replace_link(*b, *a));
             }
         }
-        word if database::COMMANDS.contains(&word) => return database::run(world, words),
-        word if assertions::COMMANDS.contains(&word) => return assertions::check(world, words),
-        _ => return on_processes(world, words),
+        word if database::COMMANDS.contains(&word) => return database::run(world, args),
+        word if assertions::COMMANDS.contains(&word) => return assertions::check(world, args),
+        _ => return on_processes(world, args),
     }
     Ok(())
 }
@@ -204,21 +204,21 @@ fn dial(world: &mut World, process: usize, node_index: usize) {
 }
 
 /// Runs the commands that name running processes.
-fn on_processes(world: &mut World, words: &[&str]) -> Checked {
-    let process = running(world, words[1].parse().expect("a node"));
-    let second = words.get(2).and_then(|word| word.parse().ok());
+fn on_processes(world: &mut World, args: &[&str]) -> Checked {
+    let process = running(world, args[1].parse().expect("a node"));
+    let second = args.get(2).and_then(|word| word.parse().ok());
     // Look the peer up lazily, because most commands name only one node.
     let peer = || running(world, second.expect("a second node"));
-    match words[0] {
+    match args[0] {
         "reload" => reload(world, process),
         "crash" => world.crash(process),
         "goodbye" => world.say_goodbye(process),
         "alter" | "drop" | "approve" | "choose" | "forget" => {
-            return operate(world, process, words);
+            return operate(world, process, args);
         }
-        "done" | "uncertain" => return world.check_last_reply(process, words[0] == "done"),
+        "done" | "uncertain" => return world.check_last_reply(process, args[0] == "done"),
         "create" => world.create(process, 0),
-        "down" => return wait_until_down(world, process, count(words[2]) as usize),
+        "down" => return wait_until_down(world, process, count(args[2]) as usize),
         "pause" => world.pause(process, TableId::of("t0")),
         "unpause" => world.unpause(process, TableId::of("t0")),
         "tick" => {
@@ -226,18 +226,18 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
             world.collect_garbage(process, usize::MAX);
         }
         "finish" => drop(world.finish(process)),
-        "put" | "del" => write(world, process, words)?,
-        "set-ttl" | "retract" => change(world, process, words)?,
+        "put" | "del" => write(world, process, args)?,
+        "set-ttl" | "retract" => change(world, process, args)?,
         "claim" => {
-            let key = words[2].as_bytes();
-            let value = words[3].as_bytes().into();
+            let key = args[2].as_bytes();
+            let value = args[3].as_bytes().into();
             let edit = Edit::Put { value, expiry: Expiry::Default };
             let was_sent = world.request(process, TableId::of("t0"), key, Expect::Absent, edit);
             return require(world, process, was_sent, || "no request was sent".to_string());
         }
         "respond" => {
             let peer = peer();
-            (0..count(words[3])).for_each(|_| world.respond_step(process, peer));
+            (0..count(args[3])).for_each(|_| world.respond_step(process, peer));
         }
         "resume" => {
             let peer = peer();
@@ -247,7 +247,7 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
             let peer = peer();
             world.overflow(process, peer, 0);
         }
-        "dial" => dial(world, process, count(words[2]) as usize),
+        "dial" => dial(world, process, count(args[2]) as usize),
         "link" => {
             let peer = peer();
             world.replace_link(process, peer);
@@ -263,11 +263,11 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
         }
         "stall" => {
             let peer = peer();
-            stall(world, process, peer, count(words[3]));
+            stall(world, process, peer, count(args[3]));
         }
         "deliver" | "delay" => {
-            let channel = Channel { from: process, to: peer(), class: parse_class(words[3]) };
-            on_channel(world, channel, words);
+            let channel = Channel { from: process, to: peer(), class: parse_class(args[3]) };
+            on_channel(world, channel, args);
         }
         other => panic!("{other} is no command"),
     }
@@ -275,25 +275,25 @@ fn on_processes(world: &mut World, words: &[&str]) -> Checked {
 }
 
 /// Runs the commands of an operator.
-fn operate(world: &mut World, process: usize, words: &[&str]) -> Checked {
-    let done = match words[0] {
+fn operate(world: &mut World, process: usize, args: &[&str]) -> Checked {
+    let done = match args[0] {
         "alter" if world.config.database => {
-            world.alter(process, "t0", TableConfig::database(parse_config(&words[2..]).consistency))
+            world.alter(process, "t0", TableConfig::database(parse_config(&args[2..]).consistency))
         }
-        "alter" => world.alter(process, "t0", parse_config(&words[2..])),
+        "alter" => world.alter(process, "t0", parse_config(&args[2..])),
         "drop" => world.drop_table(process, 0),
-        "forget" => world.forget(process, count(words[2]) as usize),
+        "forget" => world.forget(process, count(args[2]) as usize),
         word => world.decide_merge(process, "t0", word == "choose"),
     };
     require(world, process, done, || "nothing was done".to_string())
 }
 
 /// Delivers the next frames of a channel, or delays them for a time.
-fn on_channel(world: &mut World, channel: Channel, words: &[&str]) {
-    if words[0] == "deliver" {
-        (0..count(words[4])).for_each(|_| world.deliver(channel, 1));
+fn on_channel(world: &mut World, channel: Channel, args: &[&str]) {
+    if args[0] == "deliver" {
+        (0..count(args[4])).for_each(|_| world.deliver(channel, 1));
     } else if let Some(queue) = world.network.queue_mut(channel) {
-        queue.blocked_until = world.now + count(words[4]);
+        queue.blocked_until = world.now + count(args[4]);
     }
 }
 
@@ -338,13 +338,13 @@ fn parse_class(word: &str) -> FrameClass {
     }
 }
 
-fn write(world: &mut World, process: usize, words: &[&str]) -> Checked {
+fn write(world: &mut World, process: usize, args: &[&str]) -> Checked {
     let now = world.refresh_time(process);
-    let span = words.get(4).map(|word| word.parse::<u64>().expect("a number"));
+    let span = args.get(4).map(|word| word.parse::<u64>().expect("a number"));
     let wanted = PlannedWrite {
         table: world.table_id(process, 0),
-        key: words[2].as_bytes().into(),
-        value: (words[0] == "put").then(|| words[3].as_bytes().into()),
+        key: args[2].as_bytes().into(),
+        value: (args[0] == "put").then(|| args[3].as_bytes().into()),
         expires: span.map(|span| now.plus(span)),
     };
     let written = world.write(process, &wanted);
@@ -352,11 +352,11 @@ fn write(world: &mut World, process: usize, words: &[&str]) -> Checked {
 }
 
 /// Runs `set-ttl` or `retract`.
-fn change(world: &mut World, process: usize, words: &[&str]) -> Checked {
+fn change(world: &mut World, process: usize, args: &[&str]) -> Checked {
     let table = TableId::of("t0");
-    let key = words[2].as_bytes();
-    let done = if words[0] == "set-ttl" {
-        let expires = Some(world.refresh_time(process).plus(count(words[3])));
+    let key = args[2].as_bytes();
+    let done = if args[0] == "set-ttl" {
+        let expires = Some(world.refresh_time(process).plus(count(args[3])));
         world.update_ttl(process, table, key, expires)
     } else {
         world.retract(process, table, key)
@@ -386,10 +386,10 @@ fn wait_until_down(world: &mut World, process: usize, node_index: usize) -> Chec
     require(world, process, is_down(world), || format!("n{node_index} is still up"))
 }
 
-/// Parses a config from words like `policy=newest`. The rest has its default.
-fn parse_config(words: &[&str]) -> TableConfig {
+/// Parses a config from arguments like `policy=newest`. The rest has its default.
+fn parse_config(args: &[&str]) -> TableConfig {
     let mut table_config = TableConfig::last_writer_wins();
-    for word in words {
+    for word in args {
         let (name, value) = word.split_once('=').expect("NAME=VALUE");
         let read = match name {
             "kind" => value.parse().map(|kind| table_config.kind = kind),
@@ -414,8 +414,8 @@ fn require(world: &World, process: usize, holds: bool, text: impl FnOnce() -> St
 }
 
 /// Plays events until a sync has reached the stage that the command names.
-fn sync_until(world: &mut World, words: &[&str]) -> Checked {
-    let node = |at: usize| words[at].parse().expect("a node");
+fn sync_until(world: &mut World, args: &[&str]) -> Checked {
+    let node = |at: usize| args[at].parse().expect("a node");
     let process = running(world, node(1));
     let peer = running(world, node(2));
     let table = TableId::of(&World::table_name(0));
@@ -423,7 +423,7 @@ fn sync_until(world: &mut World, words: &[&str]) -> Checked {
     // The limit is far more events than a scripted sync ever needs.
     for _ in 0..10_000 {
         if world.procs[process].with_table(table, |t| t.sync_stage(peer))
-            == Some(sync_stage(words[3]))
+            == Some(sync_stage(args[3]))
         {
             return Ok(());
         }

@@ -1,7 +1,8 @@
 //! The known exceptions to the promises of rule "Expired collections".
 //!
-//! Each exception is an [`Excuse`], which exempts only the elements that it concerns. A search with
-//! one excuse denied must find a violation, which proves that the excuse is needed.
+//! Each exception is an [`Exemption`], which applies only to the elements that it concerns. A
+//! search with one exemption denied must find a violation, which proves that the exemption is
+//! needed.
 
 use std::ops::{Index, IndexMut};
 
@@ -13,7 +14,7 @@ use super::rule::Dots;
 /// Only the first loses an element, and a string is lost in the same way. In the others an element
 /// outlives an expiry that did not reach it in time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Excuse {
+pub enum Exemption {
     /// A key that is created again after its expiry wins over an earlier TTL update that its writer
     /// has not seen (`docs/reference/data-types.md`). The elements of the expired collection may be
     /// lost.
@@ -33,28 +34,28 @@ pub enum Excuse {
     TtlRecordRefused,
 }
 
-/// The elements for which each excuse applies.
+/// The elements for which each exemption applies.
 #[derive(Clone, Copy, Hash, Default)]
-pub struct Excused([Dots; Excuse::TtlRecordRefused as usize + 1]);
+pub struct ExemptElements([Dots; Exemption::TtlRecordRefused as usize + 1]);
 
-impl Excused {
-    /// Returns the elements for which one of the `excuses` applies, and is allowed.
-    pub fn any_of(&self, excuses: &[Excuse], limits: &Limits) -> Dots {
-        let allowed = excuses.iter().filter(|excuse| limits.allows(**excuse));
-        allowed.fold(0, |dots, excuse| dots | self[*excuse])
+impl ExemptElements {
+    /// Returns the elements for which one of the `exemptions` applies, and is allowed.
+    pub fn any_of(&self, exemptions: &[Exemption], limits: &Limits) -> Dots {
+        let allowed = exemptions.iter().filter(|exemption| limits.allows(**exemption));
+        allowed.fold(0, |dots, exemption| dots | self[*exemption])
     }
 }
 
-impl Index<Excuse> for Excused {
+impl Index<Exemption> for ExemptElements {
     type Output = Dots;
 
-    fn index(&self, excuse: Excuse) -> &Dots {
-        &self.0[excuse as usize]
+    fn index(&self, exemption: Exemption) -> &Dots {
+        &self.0[exemption as usize]
     }
 }
 
-impl IndexMut<Excuse> for Excused {
-    fn index_mut(&mut self, excuse: Excuse) -> &mut Dots {
-        &mut self.0[excuse as usize]
+impl IndexMut<Exemption> for ExemptElements {
+    fn index_mut(&mut self, exemption: Exemption) -> &mut Dots {
+        &mut self.0[exemption as usize]
     }
 }
