@@ -34,17 +34,17 @@ function crowded(event, isFirst) {
   return event;
 }
 
-function forward(asked, answer) {
+function forward(incoming, outgoing) {
   // The node refuses requests that change something if they name the origin of another server.
-  const headers = { ...asked.headers, host: new URL(node).host };
+  const headers = { ...incoming.headers, host: new URL(node).host };
   delete headers.origin;
-  const onward = request(new URL(asked.url, node), { method: asked.method, headers });
+  const onward = request(new URL(incoming.url, node), { method: incoming.method, headers });
   onward.on("error", (error) =>
-    answer.writeHead(502).end(JSON.stringify({ error: error.message })),
+    outgoing.writeHead(502).end(JSON.stringify({ error: error.message })),
   );
   onward.on("response", (given) => {
-    answer.writeHead(given.statusCode, given.headers);
-    if (!Number(nodes) || !asked.url.endsWith("/live")) return given.pipe(answer);
+    outgoing.writeHead(given.statusCode, given.headers);
+    if (!Number(nodes) || !incoming.url.endsWith("/live")) return given.pipe(outgoing);
     let rest = "";
     let isFirst = true;
     given.setEncoding("utf8").on("data", (piece) => {
@@ -52,18 +52,18 @@ function forward(asked, answer) {
       rest = events.pop();
       for (const event of events) {
         const changed = crowded(JSON.parse(event.slice(event.indexOf("{"))), isFirst);
-        answer.write(`data: ${JSON.stringify(changed)}\n\n`);
+        outgoing.write(`data: ${JSON.stringify(changed)}\n\n`);
         isFirst = false;
       }
     });
-    given.on("end", () => answer.end());
+    given.on("end", () => outgoing.end());
   });
-  asked.pipe(onward);
+  incoming.pipe(onward);
 }
 
-createServer(async (asked, answer) => {
-  const file = files[asked.url];
-  if (!file) return forward(asked, answer);
+createServer(async (incoming, outgoing) => {
+  const file = files[incoming.url];
+  if (!file) return forward(incoming, outgoing);
   const built = await buildInto(null).catch((error) => ({ [file[0]]: `/* ${error.message} */` }));
-  answer.writeHead(200, { "Content-Type": file[1] }).end(built[file[0]]);
+  outgoing.writeHead(200, { "Content-Type": file[1] }).end(built[file[0]]);
 }).listen(port, "127.0.0.1", () => console.log(`http://127.0.0.1:${port} shows ${node}`));

@@ -6,11 +6,11 @@ import { post } from "./api";
 import { remarks } from "./attention";
 import type { Live } from "./feed";
 import { byName, count, pageLink, plural, size, some, span, trip } from "./format";
-import { current, unreached } from "./islands";
+import { current, unreached } from "./reachability";
 import type { Link, Member, Status, Strict } from "./model";
 import { Action, Grid, Tag, Text } from "./parts";
 import { Picture } from "./picture";
-import { bySite, type Group } from "./sites";
+import { bySite, type SiteGroup } from "./sites";
 import { Charts, SlowCommands } from "./traffic";
 
 /** Time after which a node whose process has ended can be forgotten here, in milliseconds. */
@@ -204,7 +204,7 @@ function reaches(member: Member, all: Member[]) {
   );
 }
 
-function siteHeading({ name, state, tone }: Group) {
+function siteHeading({ name, state, tone }: SiteGroup) {
   return (
     <>
       {name} {state && <Tag tone={tone}>{state}</Tag>}

@@ -26,10 +26,10 @@ export function Conflicts({ live }: { live: Live }) {
     }
   }, []);
   // Request the list again only when the conflict log of some table has changed.
-  const ledgers = [...live.tables.values()].map(({ conflict_log: ledger }) =>
-    Object.values(ledger).join(),
+  const conflictLogs = [...live.tables.values()].map(({ conflict_log }) =>
+    Object.values(conflict_log).join(),
   );
-  useEffect(() => void load(), [ledgers.join(" ")]);
+  useEffect(() => void load(), [conflictLogs.join(" ")]);
   if (error)
     return (
       <p role="alert" class="error">

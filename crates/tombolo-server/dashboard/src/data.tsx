@@ -31,8 +31,8 @@ export function Data({ live, query }: { live: Live; query: URLSearchParams }) {
   const search = (event: SubmitEvent) => {
     event.preventDefault();
     const form = new FormData(event.currentTarget as HTMLFormElement);
-    const asked = { table: String(form.get("table")), match: String(form.get("match")) };
-    location.hash = `#/data?${new URLSearchParams(asked)}`;
+    const filter = { table: String(form.get("table")), match: String(form.get("match")) };
+    location.hash = `#/data?${new URLSearchParams(filter)}`;
   };
   return (
     <section>

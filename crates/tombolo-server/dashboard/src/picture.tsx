@@ -5,7 +5,7 @@
 // a network partition, and one line stands for all links between two sites.
 
 import { compact, trip } from "./format";
-import { caption, current, described, islands, type Island } from "./islands";
+import { caption, current, described, nodeGroups, type NodeGroup } from "./reachability";
 import type { Member, Status } from "./model";
 import { useWidth } from "./parts";
 import {
@@ -15,7 +15,7 @@ import {
   siteLinks,
   trouble,
   type Disc,
-  type Group,
+  type SiteGroup,
   type SiteLink,
 } from "./sites";
 
@@ -29,7 +29,7 @@ const WIDE = 560;
 const CAPTION = 12;
 
 interface Placed {
-  island: Island;
+  nodeGroup: NodeGroup;
   radius: number;
   /** Room around the ring for the names. */
   margin: number;
@@ -41,9 +41,9 @@ interface Placed {
 export function Picture({ status }: { status: Status }) {
   const [ref, measured] = useWidth<HTMLDivElement>();
   const width = Math.max(measured, 280);
-  const all = islands(status);
+  const all = nodeGroups(status);
   const groups = bySite(current(status), status);
-  const here = all.find((island) => island.kind === "here");
+  const here = all.find((nodeGroup) => nodeGroup.kind === "here");
   return (
     <div ref={ref} class="picture">
       {groups.length > 0 && here ? (
@@ -67,7 +67,7 @@ export function Picture({ status }: { status: Status }) {
   );
 }
 
-function Rings({ status, width, all }: { status: Status; width: number; all: Island[] }) {
+function Rings({ status, width, all }: { status: Status; width: number; all: NodeGroup[] }) {
   const { placed, height, borders } = place(all, width);
   return (
     <svg role="img" aria-label={described(all)} width={width} height={height}>
@@ -81,25 +81,25 @@ function Rings({ status, width, all }: { status: Status; width: number; all: Isl
   );
 }
 
-function place(all: Island[], width: number) {
+function place(all: NodeGroup[], width: number) {
   const beside = width >= WIDE;
-  const weight = (island: Island) => Math.sqrt(island.members.length) + 1;
-  const total = all.reduce((sum, island) => sum + weight(island), 0);
+  const weight = (nodeGroup: NodeGroup) => Math.sqrt(nodeGroup.members.length) + 1;
+  const total = all.reduce((sum, nodeGroup) => sum + weight(nodeGroup), 0);
   const placed: Placed[] = [];
   const borders: { x: number; y: number; length: number; upright: boolean }[] = [];
   let end = 0;
   let height = 0;
-  for (const island of all) {
-    const share = beside ? (width * weight(island)) / total : width;
-    const count = island.members.length;
+  for (const nodeGroup of all) {
+    const share = beside ? (width * weight(nodeGroup)) / total : width;
+    const count = nodeGroup.members.length;
     const many = count >= MANY;
     const margin = many ? 92 : 56;
     const wanted = count === 1 ? 0 : many ? 190 : 85 + 10 * count;
     const radius = Math.max(0, Math.min(wanted, share / 2 - margin));
     // An odd number of nodes leaves the lowest part of a ring empty.
     const empty = count % 2 ? radius * (1 - Math.cos(Math.PI / count)) : 0;
-    const tall = 2 * (radius + margin) - empty + (island.kind === "here" ? 0 : 2 * CAPTION);
-    if (end > 0 && island.kind === "beyond") {
+    const tall = 2 * (radius + margin) - empty + (nodeGroup.kind === "here" ? 0 : 2 * CAPTION);
+    if (end > 0 && nodeGroup.kind === "beyond") {
       borders.push({
         x: beside ? end : width / 2,
         y: beside ? 0 : end,
@@ -108,7 +108,7 @@ function place(all: Island[], width: number) {
       });
     }
     const x = beside ? end + share / 2 : width / 2;
-    placed.push({ island, radius, margin, x, y: (beside ? 0 : end + tall / 2) + empty / 2 });
+    placed.push({ nodeGroup, radius, margin, x, y: (beside ? 0 : end + tall / 2) + empty / 2 });
     end += beside ? share : tall;
     height = beside ? Math.max(height, tall) : end;
   }
@@ -134,8 +134,8 @@ function Border(props: { x: number; y: number; length: number; upright: boolean 
   );
 }
 
-function Ring({ status, island, radius, margin, x, y }: Placed & { status: Status }) {
-  const { members } = island;
+function Ring({ status, nodeGroup, radius, margin, x, y }: Placed & { status: Status }) {
+  const { members } = nodeGroup;
   const many = members.length >= MANY;
   const inMiddle = (member: Member) => many && member.is_self;
   const around = members.filter((member) => !inMiddle(member));
@@ -147,19 +147,19 @@ function Ring({ status, island, radius, margin, x, y }: Placed & { status: Statu
     if (angle === undefined) return { x, y };
     return { x: x + radius * Math.cos(angle), y: y + radius * Math.sin(angle) };
   };
-  const hurt = new Set(island.gaps.flat());
+  const hurt = new Set(nodeGroup.gaps.flat());
   return (
-    <g class={`ring ${island.kind} ${many ? "many" : ""}`}>
-      {island.kind !== "here" && (
+    <g class={`ring ${nodeGroup.kind} ${many ? "many" : ""}`}>
+      {nodeGroup.kind !== "here" && (
         <text class="caption" x={x} y={y - radius - margin + 6}>
-          {caption(island)}
+          {caption(nodeGroup)}
         </text>
       )}
-      <Links status={status} island={island} at={at} isNamed={members.length <= FEW} />
+      <Links status={status} nodeGroup={nodeGroup} at={at} isNamed={members.length <= FEW} />
       {members.map((member) => (
         <Spot
           member={member}
-          look={island.kind !== "here" ? "down" : hurt.has(member) ? "hurt" : ""}
+          look={nodeGroup.kind !== "here" ? "down" : hurt.has(member) ? "hurt" : ""}
           {...at(member)}
           angle={angles.get(member) ?? 0}
           turned={many && !inMiddle(member)}
@@ -173,8 +173,8 @@ function Ring({ status, island, radius, margin, x, y }: Placed & { status: Statu
 function Sites(props: {
   status: Status;
   width: number;
-  groups: Group[];
-  here: Island;
+  groups: SiteGroup[];
+  here: NodeGroup;
   label: string;
 }) {
   const { status, width, groups, here } = props;
@@ -185,7 +185,7 @@ function Sites(props: {
   const fontSize = `${13 * Math.min(1 / scale, 1.45)}px`;
   const between = siteLinks(groups, here);
   const label = [props.label, ...describedSites(groups, between)].join(" ");
-  const discOf = (group: Group) => discs[groups.indexOf(group)]!;
+  const discOf = (group: SiteGroup) => discs[groups.indexOf(group)]!;
   return (
     <svg
       role="img"
@@ -250,7 +250,7 @@ function Between(props: {
 }
 
 /** A site with its nodes, and the links among them. */
-function Site({ status, here, disc }: { status: Status; here: Island; disc: Disc }) {
+function Site({ status, here, disc }: { status: Status; here: NodeGroup; disc: Disc }) {
   const { group, x, y, radius, isLow, nodes } = disc;
   const isInside = (pair: Member[]) => pair.every((member) => group.members.includes(member));
   const inside = {
@@ -270,7 +270,7 @@ function Site({ status, here, disc }: { status: Status; here: Island; disc: Disc
         {group.name}
         <tspan dx={6}>{group.state}</tspan>
       </text>
-      <Links status={status} island={inside} at={at} isNamed={false} />
+      <Links status={status} nodeGroup={inside} at={at} isNamed={false} />
       {nodes.map((node) => (
         <Spot {...node} look={look(node.member)} turned={false} />
       ))}
@@ -283,20 +283,20 @@ interface Point {
   y: number;
 }
 
-/** The links of an island, and those that are missing. */
+/** The links of a group of nodes, and those that are missing. */
 function Links(props: {
   status: Status;
-  island: Island;
+  nodeGroup: NodeGroup;
   at: (member: Member) => Point;
   isNamed: boolean;
 }) {
-  const { status, island, at, isNamed } = props;
+  const { status, nodeGroup, at, isNamed } = props;
   // Hundreds of links would hide those that are missing, so a large ring shows only this node's.
   const shown =
-    island.members.length >= MANY
-      ? island.links.filter((pair) => pair.some((member) => member.is_self))
-      : island.links;
-  const gaps = island.gaps.map((pair) => ({ from: at(pair[0]), to: at(pair[1]) }));
+    nodeGroup.members.length >= MANY
+      ? nodeGroup.links.filter((pair) => pair.some((member) => member.is_self))
+      : nodeGroup.links;
+  const gaps = nodeGroup.gaps.map((pair) => ({ from: at(pair[0]), to: at(pair[1]) }));
   return (
     <>
       {shown.map((pair) => (

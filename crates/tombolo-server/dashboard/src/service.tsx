@@ -7,7 +7,7 @@
 
 import type { Live } from "./feed";
 import { some } from "./format";
-import { unreached } from "./islands";
+import { unreached } from "./reachability";
 import type { Status, Table } from "./model";
 import { Tag, type Tone } from "./parts";
 

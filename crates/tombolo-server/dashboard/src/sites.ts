@@ -2,14 +2,14 @@
 // cluster draws each site.
 
 import { count } from "./format";
-import { unreached, type Island } from "./islands";
+import { unreached, type NodeGroup } from "./reachability";
 import type { Member, Status } from "./model";
 
 /** Lag above which a site stands out, in milliseconds. The alert has the same limit. */
 const LATE = 10_000;
 
 /** The nodes of one site, with the text that describes the state of the site. */
-export interface Group {
+export interface SiteGroup {
   name: string;
   /** For example "this site", "0.4 s behind" or "down". Empty if there is nothing to say. */
   state: string;
@@ -18,10 +18,10 @@ export interface Group {
 }
 
 /** Divides `members` by site. The result is empty if this node knows no sites. */
-export function bySite(members: Member[], status: Status): Group[] {
+export function bySite(members: Member[], status: Status): SiteGroup[] {
   if (status.sites.length === 0) return [];
   const down = new Set(unreached(status));
-  const groups = status.sites.map((site): Group => {
+  const groups = status.sites.map((site): SiteGroup => {
     const nodes = members.filter((member) => site.nodes.includes(member.name));
     const group = { name: site.name || "no zone", members: nodes };
     if (site.nodes.includes(status.name)) return { ...group, state: "this site", tone: "calm" };
@@ -39,17 +39,18 @@ export function bySite(members: Member[], status: Status): Group[] {
 
 /** All links between two sites, which the picture draws as one line. */
 export interface SiteLink {
-  ends: [Group, Group];
+  ends: [SiteGroup, SiteGroup];
   /** Number of links that are up, and of those that are missing between nodes that are up. */
   linked: number;
   missing: number;
 }
 
 /** Sums up the links for each pair of sites. `here` has the nodes that this node reaches. */
-export function siteLinks(groups: Group[], here: Island): SiteLink[] {
-  const isReached = (group: Group) => group.members.some((member) => here.members.includes(member));
+export function siteLinks(groups: SiteGroup[], here: NodeGroup): SiteLink[] {
+  const isReached = (group: SiteGroup) =>
+    group.members.some((member) => here.members.includes(member));
   const pairs = groups.flatMap((one, at) =>
-    groups.slice(at + 1).map((other): [Group, Group] => [one, other]),
+    groups.slice(at + 1).map((other): [SiteGroup, SiteGroup] => [one, other]),
   );
   // This node cannot know whether two sites that are both down reach each other.
   return pairs
@@ -78,7 +79,7 @@ function behind(millis: number) {
 }
 
 /** Describes the sites as text, for screen readers. */
-export function describedSites(groups: Group[], links: SiteLink[]): string[] {
+export function describedSites(groups: SiteGroup[], links: SiteLink[]): string[] {
   const sites = groups.map(({ name, state, members }) => {
     const names = members.map((member) => member.name).join(", ");
     return `${state ? `${name}, ${state}` : name}: ${names}.`;
@@ -100,7 +101,7 @@ const CAPTION = 28;
 
 /** A site in the picture. The `angle` of a node points to the side on which its name stands. */
 export interface Disc {
-  group: Group;
+  group: SiteGroup;
   x: number;
   y: number;
   radius: number;
@@ -122,8 +123,8 @@ const ring = (points: number, apart: number) =>
   points === 1 ? 0 : apart / 2 / Math.sin(Math.PI / points);
 
 /** Puts the sites on a ring, and the members of each site on a small ring of their own. */
-export function arrange(groups: Group[]): Arrangement {
-  const inner = (group: Group) => ring(group.members.length, NODES_APART);
+export function arrange(groups: SiteGroup[]): Arrangement {
+  const inner = (group: SiteGroup) => ring(group.members.length, NODES_APART);
   const outer = ring(groups.length, 2 * (Math.max(...groups.map(inner)) + RIM) + DISCS_APART);
   const discs = groups.map((group, at) => {
     const outward = (at / groups.length) * 2 * Math.PI - Math.PI / 2;

@@ -7,7 +7,7 @@ import { post } from "./api";
 import { shortage } from "./attention";
 import type { Live } from "./feed";
 import { byName, compact, count, plural, size, some, span } from "./format";
-import { unreached } from "./islands";
+import { unreached } from "./reachability";
 import type { Table } from "./model";
 import { Action, Grid, Tag } from "./parts";
 import { ACCEPTED, isBlocked, isInternal, REFUSED, service, type Service } from "./service";

@@ -1,14 +1,15 @@
-// Divides the nodes into the groups that the picture of the cluster draws, here called islands.
+// Divides the nodes into the groups that the picture of the cluster draws, by whether this node
+// reaches them.
 //
 // For example, this node is n1, and has a link with n2. The node n3 has timed out, and may be
 // running on another side of a network partition. The process of n4 is known to have ended. The
-// islands are then `here` (n1 and n2), `beyond` (n3) and `ended` (n4).
+// groups are then `here` (n1 and n2), `beyond` (n3) and `ended` (n4).
 
 import { byName } from "./format";
 import type { Member, Status } from "./model";
 
 /** Nodes that belong together in the picture. */
-export interface Island {
+export interface NodeGroup {
   /** `here`: this node's side. `beyond`: not reached, but maybe running. `ended`: not running. */
   kind: "here" | "beyond" | "ended";
   members: Member[];
@@ -40,10 +41,10 @@ export function unreached(status: Status): string[] {
 }
 
 /** Divides the nodes into those that this node reaches, and the two kinds of others. */
-export function islands(status: Status): Island[] {
+export function nodeGroups(status: Status): NodeGroup[] {
   const members = current(status);
   const near = reached(members, status);
-  const kind = (member: Member): Island["kind"] => {
+  const kind = (member: Member): NodeGroup["kind"] => {
     if (near.has(member)) return "here";
     // After its links are gone, a node stays "up" until the failure detector decides, seconds
     // later.
@@ -51,7 +52,7 @@ export function islands(status: Status): Island[] {
     return ["timeout", "answered"].includes(member.evidence) ? "beyond" : "ended";
   };
   const all = (["here", "beyond", "ended"] as const).map((which) =>
-    island(
+    withLinks(
       which,
       members.filter((member) => kind(member) === which),
     ),
@@ -78,7 +79,7 @@ function reached(members: Member[], status: Status): Set<Member> {
   return found;
 }
 
-function island(kind: Island["kind"], members: Member[]): Island {
+function withLinks(kind: NodeGroup["kind"], members: Member[]): NodeGroup {
   const links: [Member, Member][] = [];
   const gaps: [Member, Member][] = [];
   if (kind === "here") {
@@ -94,7 +95,7 @@ function island(kind: Island["kind"], members: Member[]): Island {
 }
 
 /** The state of nodes that this node cannot reach. */
-export function caption({ kind, members }: Island): string {
+export function caption({ kind, members }: NodeGroup): string {
   if (kind === "ended") return "Down";
   return members.every((member) => member.state === "up")
     ? "Unresponsive"
@@ -102,13 +103,13 @@ export function caption({ kind, members }: Island): string {
 }
 
 /** Describes the picture as text, for screen readers. */
-export function described(all: Island[]): string {
-  const names = (island: Island) => island.members.map((member) => member.name).join(", ");
+export function described(all: NodeGroup[]): string {
+  const names = (group: NodeGroup) => group.members.map((member) => member.name).join(", ");
   return all
-    .map((island) => {
-      if (island.kind !== "here") return `${caption(island)}: ${names(island)}.`;
-      const gaps = island.gaps.map(([one, other]) => `${one.name} and ${other.name}`);
-      const up = `Up: ${names(island)}.`;
+    .map((group) => {
+      if (group.kind !== "here") return `${caption(group)}: ${names(group)}.`;
+      const gaps = group.gaps.map(([one, other]) => `${one.name} and ${other.name}`);
+      const up = `Up: ${names(group)}.`;
       return gaps.length ? `${up} No link between ${gaps.join("; ")}.` : up;
     })
     .join(" ");
