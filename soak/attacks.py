@@ -41,8 +41,8 @@ LOOP = b"for i = 1, %d do redis.pcall(unpack(ARGV)) end"
 
 
 def encode(words):
-    """Encodes a command without redis-py, because attacks cut the bytes short, and mix them with
-    inline commands."""
+    """Encodes a command by hand. Attacks need the raw bytes, to cut them short and to mix them with
+    inline commands. And redis-py would split a first word that contains a space."""
     return b"*%d\r\n" % len(words) + b"".join([b"$%d\r\n%b\r\n" % (len(it), it) for it in words])
 
 

@@ -14,6 +14,15 @@ def connect(port):
     return client
 
 
+# Only encodes commands, and never connects.
+PACKER = redis.Connection()
+
+
+def pack(commands):
+    """Encodes commands once, so that `Connection.send_packed` can send them many times."""
+    return PACKER.pack_commands(commands)
+
+
 class Wrong(Exception):
     """The data on the nodes is not what it must be."""
 
@@ -49,7 +58,11 @@ class Connection:
 
     def send(self, commands):
         """Sends commands as one pipeline. The caller must `read` once for each."""
-        self.connection.send_packed_command(self.connection.pack_commands(commands))
+        self.send_packed(pack(commands))
+
+    def send_packed(self, packed):
+        """Like `send`, for the result of `pack`."""
+        self.connection.send_packed_command(packed)
 
     def read(self):
         """Returns the next reply."""

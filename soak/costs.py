@@ -53,7 +53,8 @@ def command_table(admin, user):
 def send(port, user, sent, connections, reads, seconds):
     """Sends bytes on several connections, for `seconds` at most.
 
-    This uses plain sockets, because an attack may end within a command, or leave replies unread.
+    This uses plain sockets instead of redis-py, because an attack may end within a command, leave
+    its replies unread, or close only its sending side. All other clients here use redis-py.
     """
     waiting = selectors.DefaultSelector()
     sent = memoryview(b"auth %b secret\r\n" % user + sent)

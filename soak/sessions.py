@@ -21,13 +21,13 @@ import concurrent.futures
 import contextlib
 import os
 import pathlib
-import socket
 import tempfile
 import threading
 import time
 
 import redis
 
+from clients import Connection, pack
 from nodes import Nodes, wait_for
 
 BASE = int(os.environ.get("PORTS", "8700"))
@@ -42,27 +42,10 @@ PAGE = "p" * 600
 MIB = 2**20
 
 
-def encode(*words):
-    """Encodes a command once, to be sent many times: redis-py is too slow for this load."""
-    words = [str(word).encode() for word in words]
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(it), it) for it in words)
-
-
-class Connection:
-    """Sends commands that are already encoded, because redis-py is too slow for this load."""
-
-    def __init__(self, port):
-        self.socket = socket.create_connection(("127.0.0.1", port), timeout=120)
-
-    def call(self, commands, count):
-        """Returns the replies to `count` commands, each of which must have one line."""
-        self.socket.sendall(commands)
-        replies = b""
-        while replies.count(b"\n") < count:
-            if not (received := self.socket.recv(1 << 16)):
-                raise SystemExit("a node has closed a connection")
-            replies += received
-        return replies.split(b"\r\n")[:-1]
+def pipeline(connection, packed, count):
+    """Sends `count` packed commands together, and returns their replies."""
+    connection.send_packed(packed)
+    return [connection.read() for _ in range(count)]
 
 
 class Batch:
@@ -72,10 +55,11 @@ class Batch:
         self.keys = [f"session:{number * BATCH + at}" for at in range(BATCH)]
         self.users = USERS[number % len(USERS)]
         self.ttl = ttl
-        self.renewals = b"".join(encode("EXPIRE", key, ttl) for key in self.keys)
+        # Packed once, because encoding them again would take longer than reading their replies.
+        self.renewals = pack(("EXPIRE", key, ttl) for key in self.keys)
         # Some applications write to the session with every request.
         self.writes = number % 5 == 0
-        self.visits = b"".join(encode("HSET", key, "visits", 1) for key in self.keys)
+        self.visits = pack(("HSET", key, "visits", 1) for key in self.keys)
         # For each node, the time at which its last renewal was sent.
         self.renewed = {}
         # The phase in which a renewal first came too late.
@@ -88,12 +72,13 @@ class Batch:
 
     def log_in(self, connection, ttl):
         fields = [word for field in FIELDS.items() for word in field]
-        commands = (encode("HSET", key, *fields) + encode("EXPIRE", key, ttl) for key in self.keys)
-        connection.call(b"".join(commands), 2 * BATCH)
+        commands = (command for key in self.keys
+                    for command in [("HSET", key, *fields), ("EXPIRE", key, ttl)])
+        pipeline(connection, pack(commands), 2 * BATCH)
 
     def renew(self, connection, node, phase):
         sent = time.monotonic()
-        replies = connection.call(self.renewals, BATCH)
+        replies = pipeline(connection, self.renewals, BATCH)
         # In the partition and the heal, a node may not know of the other side's renewals.
         known = [at for by, at in self.renewed.items() if by == node or phase == "end"]
         previous = max(known, default=sent)
@@ -101,11 +86,11 @@ class Batch:
             self.late_in = self.late_in or phase
         self.renewed[node] = sent
         for key, reply in zip(self.keys, replies):
-            if reply != b":1":
+            if reply != 1:
                 self.missed.setdefault(key, phase)
         if self.writes and not self.missed:
-            for key, reply in zip(self.keys, connection.call(self.visits, BATCH)):
-                if reply == b":1":
+            for key, reply in zip(self.keys, pipeline(connection, self.visits, BATCH)):
+                if reply == 1:
                     self.missed.setdefault(key, phase)
                     self.recreated.add(key)
 
@@ -143,9 +128,9 @@ class Store:
         number = 0
         while not self.is_over.wait(0.1):
             count = self.pages_at_a_time if self.caches_pages else 0
-            pages = (encode("SET", f"page:{node}:{number + at}", PAGE, "EX", self.options.ttl)
+            pages = (("SET", f"page:{node}:{number + at}", PAGE, "EX", self.options.ttl)
                      for at in range(count))
-            connection.call(b"".join(pages), count)
+            pipeline(connection, pack(pages), count)
             number += count
 
     def check(self, node):
@@ -153,10 +138,10 @@ class Store:
         outcomes = collections.Counter()
         client = redis.Redis(port=self.nodes.ports[node], protocol=2)
         for batch in self.batches:
-            pipeline = client.pipeline(transaction=False)
+            reads = client.pipeline(transaction=False)
             for key in batch.keys:
-                pipeline.hlen(key).ttl(key)
-            replies = pipeline.execute()
+                reads.hlen(key).ttl(key)
+            replies = reads.execute()
             for key, fields, ttl in zip(batch.keys, replies[::2], replies[1::2]):
                 outcomes[outcome(batch, key, fields, ttl)] += 1
         return outcomes
@@ -258,7 +243,7 @@ def run(nodes, groups, options):
             job.result()
     # The check takes longer than a TTL.
     for batch in sorted(store.batches, key=lambda it: max(it.renewed.values(), default=0)):
-        batch.renewals = b"".join(encode("EXPIRE", key, 3600) for key in batch.keys)
+        batch.renewals = pack(("EXPIRE", key, 3600) for key in batch.keys)
         batch.writes = False
         batch.renew(connection, LEFT, "end")
     outcomes = [store.check(node) for node in range(3)]
