@@ -24,11 +24,10 @@ use tombolo_node::backup::{
 };
 use tombolo_redis::DATABASES;
 
-use super::access::Caller;
 use super::connection::ConnectionActivity;
 use super::request::{RestoreQuery, TableQuery, query_of};
 use super::response::{self, ApiError, ApiResult, bad, stream};
-use super::state::ApiState;
+use super::state::{ApiState, Caller};
 use super::view::{RestoreView, RestoringView};
 use crate::admin::{self, AdminFailure};
 use crate::databases::{
@@ -194,7 +193,7 @@ async fn assign_numbers(caller: &Caller, tables: &[RestoredTable], dry_run: bool
     let node = &caller.state.node;
     let server = caller.state.settings.activity.server();
     // An application that embeds the node may have no Redis port.
-    let defaults = resp::Settings::default();
+    let defaults = resp::RespSettings::default();
     let settings = server.as_ref().map_or(&defaults, |server| server.settings());
     let owners = table_names(node);
     let mut warnings = Vec::new();

@@ -37,11 +37,14 @@ use tombolo_io::tls::ServerTls;
 use tombolo_node::Node;
 use tracing::debug;
 
-use super::access::ClientAddress;
 use super::budget::{self, BUFFER, ConnectionBudget};
+use super::state::ClientAddress;
 use crate::lock::lock;
 use crate::socket::{AcceptFailures, Socket};
-use crate::timeouts::{HTTP_HEAD_TIMEOUT, HTTP_LAST_RESPONSE_TIMEOUT, HTTP_MAX_AGE};
+use crate::timeouts::{
+    HTTP_HEAD_TIMEOUT, HTTP_LAST_RESPONSE_TIMEOUT, HTTP_MAX_AGE, HTTP_PROBE_HEAD_TIMEOUT,
+    HTTP_PROBE_MAX_AGE,
+};
 
 /// Number of extra connections beyond the limit, so that long responses cannot block health probes.
 const PROBE_CONNECTIONS: usize = 16;
@@ -65,7 +68,7 @@ const REGULAR_LIMITS: ConnectionLimits =
     ConnectionLimits { head_timeout: HTTP_HEAD_TIMEOUT, max_age: HTTP_MAX_AGE };
 /// Time limits of the [`PROBE_CONNECTIONS`] extra connections: just long enough for a health probe.
 pub(super) const PROBE_LIMITS: ConnectionLimits =
-    ConnectionLimits { head_timeout: Duration::from_millis(200), max_age: Duration::from_secs(2) };
+    ConnectionLimits { head_timeout: HTTP_PROBE_HEAD_TIMEOUT, max_age: HTTP_PROBE_MAX_AGE };
 
 /// Serves `router` on every connection until `shutdown`.
 ///
@@ -103,7 +106,7 @@ pub(super) async fn serve(
             .layer(middleware::from_fn_with_state(budget, budget::charge_response))
             // The access rules need the client's address, which the request itself does not carry.
             .layer(Extension(ClientAddress(peer)))
-            // `access::check` needs the stream to test whether the client is still connected after
+            // `state::check` needs the stream to test whether the client is still connected after
             // the process was suspended.
             .layer(Extension(stream.clone()))
             .layer(middleware::from_fn_with_state(Arc::clone(&connection), track_activity));
@@ -317,11 +320,12 @@ impl HttpBody for IdleOnDropBody {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use axum::routing::get;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::Notify;
+
+    use super::*;
 
     async fn send_request(address: SocketAddr, path: &str) -> TcpStream {
         let mut stream = TcpStream::connect(address).await.unwrap();

@@ -8,8 +8,8 @@
 //! 1. `connection` reads the input, and parses the command without copying it.
 //! 2. `dispatch` finds the command table entry, and checks arity, ACL permissions and pauses.
 //! 3. `execute` tries to run the command on B. Only A may write, so nothing happens yet.
-//! 4. `dispatch::pipeline` packs the command, with those behind it, into one *call*, which
-//!    `execute` forwards to A. There the same executor runs the call.
+//! 4. `dispatch` packs the command, with those behind it, into one *call*, which `execute`
+//!    forwards to A. There the same executor runs the call.
 //! 5. `connection` copies A's reply to the client.
 //!
 //! A read, or a write on the leader, ends in step 3. The connection then waits once for the
@@ -44,7 +44,6 @@ mod config_drift;
 pub(crate) mod conflict_functions;
 mod connection;
 mod dispatch;
-mod eviction;
 mod execute;
 mod export;
 mod failover;
@@ -65,7 +64,7 @@ pub(crate) mod table_creation;
 
 pub use failover::{Address, SentinelPort};
 pub use server::ServerMetrics;
-pub use settings::Settings;
+pub use settings::RespSettings;
 
 use std::future::{pending, poll_fn};
 use std::io;
@@ -89,11 +88,11 @@ use crate::databases::{DEFAULT_TABLE, NUMBERS, SETTINGS, USERS, open};
 use crate::lock::lock;
 use crate::socket::{AcceptBacklog, AcceptFailures, Socket};
 use crate::timeouts::{
-    OPEN_RETRY_INTERVAL, SHUTDOWN_GRACE_PERIOD, STARTUP_TABLES_TIMEOUT, TCP_KEEPALIVE_IDLE,
+    HOUSEKEEPING_INTERVAL, LEASE_REVOCATION_INTERVAL, MASTER_CHECK_INTERVAL, OPEN_RETRY_INTERVAL,
+    SENTINEL_CHECK_INTERVAL, SHUTDOWN_GRACE_PERIOD, STARTUP_TABLES_TIMEOUT, TCP_KEEPALIVE_IDLE,
 };
 use acl::{AclFile, AclFileError};
-use clients::ClientInfo;
-use clients::scheduling::in_order;
+use clients::{ClientInfo, in_order};
 use commands::TABLE;
 use connection::Connection;
 use failover::{Candidacy, Fencing, Sentinel};
@@ -122,8 +121,8 @@ impl AclFile {
 /// Serves the tables of `node` to Redis clients on `listener`, until `shutdown` is cancelled.
 ///
 /// Creates the table `default`, which clients see as database 0, and the tables in
-/// [`Settings::tables`], unless they exist. From this call on, the node is not ready until all of
-/// them are open. With `sentinel`, the node also acts as a Redis Sentinel on that port, with the
+/// [`RespSettings::tables`], unless they exist. From this call on, the node is not ready until all
+/// of them are open. With `sentinel`, the node also acts as a Redis Sentinel on that port, with the
 /// same users, certificate and limits.
 ///
 /// At shutdown, connections get two seconds to finish their commands.
@@ -135,7 +134,7 @@ pub fn run(
     listener: impl Into<Listener>,
     sentinel: Option<SentinelPort>,
     node: Node,
-    settings: Settings,
+    settings: RespSettings,
     shutdown: CancellationToken,
 ) -> impl Future<Output = Result<(), CreateError>> {
     // Make the node's readiness depend on these tables now, and not when the future is first
@@ -173,7 +172,7 @@ async fn listen(
     listener: Listener,
     sentinel: Option<SentinelPort>,
     node: Node,
-    settings: Settings,
+    settings: RespSettings,
     shutdown: CancellationToken,
 ) -> Result<(), CreateError> {
     let kept = Arc::new(node.clone());
@@ -193,11 +192,11 @@ async fn listen(
 
     let mut connections = TaskSet::default();
     let closing = CancellationToken::new();
-    let mut keeping_policy = pin!(eviction::keep_policy(Arc::clone(&server)));
+    let mut keeping_policy = pin!(server::keep_policy(Arc::clone(&server)));
     let _following = AbortOnDropHandle::new(task::spawn(follow_cluster(Arc::clone(&server))));
     let watching = AbortOnDropHandle::new(task::spawn(watch_master(Arc::clone(&server))));
     let _creating = create_declared_tables(&server, &shutdown).await;
-    let mut seconds = tokio::time::interval(Duration::from_secs(1));
+    let mut seconds = tokio::time::interval(HOUSEKEEPING_INTERVAL);
     let mut failures = AcceptFailures::new("Redis");
     let mut backlog = AcceptBacklog::default();
     let mut totals = [0; 3];
@@ -247,7 +246,7 @@ fn end_second(server: &ServerState, totals: &mut [u64; 3]) {
     server.notifier().invalidate_unserved();
 }
 
-/// Spawns a task that creates each table in [`Settings::tables`], and waits briefly until the
+/// Spawns a task that creates each table in [`RespSettings::tables`], and waits briefly until the
 /// tables exist. The server accepts no connections meanwhile, so a longer wait would lock out the
 /// operator and the clients of other tables. Dropping the result aborts the tasks.
 async fn create_declared_tables(
@@ -337,7 +336,7 @@ async fn keep_revoking_leases(server: &ServerState) {
     server.joined().await;
     loop {
         server.users().revoke_leases_of_deleted(tombolo_node::Ack::Local).await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        tokio::time::sleep(LEASE_REVOCATION_INTERVAL).await;
     }
 }
 
@@ -346,10 +345,11 @@ async fn keep_revoking_leases(server: &ServerState) {
 /// also disconnects its clients, where the settings require that. Never returns; dropping the
 /// future ends the candidacy.
 async fn watch_master(server: Arc<ServerState>) {
-    // A Sentinel pushes changes to its clients, so it should notice them quickly. Proxies poll
-    // anyway, so a node without a Sentinel can wake less often.
-    let interval =
-        Duration::from_millis(if server.failover().sentinel().is_some() { 100 } else { 250 });
+    let interval = if server.failover().sentinel().is_some() {
+        SENTINEL_CHECK_INTERVAL
+    } else {
+        MASTER_CHECK_INTERVAL
+    };
     let mut candidacy = Candidacy::new(server.failover().master_choice());
     let mut fencing = Fencing::default();
     loop {
@@ -372,7 +372,7 @@ async fn watch_master(server: Arc<ServerState>) {
 async fn open_default(
     listeners: &Listeners,
     node: &Node,
-    settings: &Settings,
+    settings: &RespSettings,
 ) -> Result<RawTable, CreateError> {
     let evict = settings.maxmemory_policy.unwrap_or_default();
     let logged_reason = Mutex::new(None);
@@ -533,9 +533,10 @@ async fn refuse(mut stream: Stream, reply: &str) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use socket2::SockRef;
     use tokio::net::{TcpListener, TcpStream};
+
+    use super::*;
 
     #[tokio::test]
     async fn a_client_whose_machine_is_gone_does_not_stay_for_ever() {

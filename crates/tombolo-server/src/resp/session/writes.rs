@@ -22,7 +22,7 @@ use tombolo_redis::PendingMessage;
 use tombolo_redis::protocol::ReplyBuffer;
 
 use crate::resp::failure;
-use crate::resp::settings::Settings;
+use crate::resp::settings::RespSettings;
 
 /// Initial capacity of the list of pending replies: enough for a short pipeline of writes.
 const INITIAL_PENDING_CAPACITY: usize = 16;
@@ -66,7 +66,7 @@ impl WriteTracker {
         self.add_pending(slot, receipt);
     }
 
-    pub(super) fn selects_another(&mut self) {
+    pub(crate) fn selects_another(&mut self) {
         self.selected = None;
     }
 
@@ -133,7 +133,7 @@ impl WriteTracker {
     }
 
     /// Notes that `length` bytes were inserted into the reply buffer at `position`.
-    pub(super) fn shift_replies(&mut self, position: usize, length: usize) {
+    pub(crate) fn shift_replies(&mut self, position: usize, length: usize) {
         let ended = self.pending[..self.ended].iter_mut().rev();
         for write in ended.take_while(|write| write.reply.start >= position) {
             write.reply = write.reply.start + length..write.reply.end + length;
@@ -189,7 +189,7 @@ impl WriteTracker {
     /// `offset` is the start of some reply in the buffer. It is updated if that reply moves.
     pub(crate) async fn settle(
         &mut self,
-        settings: &Settings,
+        settings: &RespSettings,
         reply: &mut ReplyBuffer,
         offset: Option<&mut usize>,
     ) -> Vec<usize> {
@@ -218,7 +218,7 @@ impl WriteTracker {
 
     async fn refuse_unacknowledged(
         &self,
-        settings: &Settings,
+        settings: &RespSettings,
         reply: &mut ReplyBuffer,
         mut offset: Option<&mut usize>,
     ) -> Vec<usize> {
@@ -305,7 +305,7 @@ impl ScriptOutbox {
     }
 
     /// Removes the oldest message.
-    pub(super) fn take(&mut self) -> Option<PendingMessage> {
+    pub(crate) fn take(&mut self) -> Option<PendingMessage> {
         let Some((message, _)) = self.messages.pop_front() else {
             debug_assert_eq!(self.bytes, 0, "an empty outbox takes no memory");
             *self = ScriptOutbox::default();
