@@ -50,14 +50,6 @@ impl NodeId {
     }
 }
 
-impl Incarnation {
-    /// An id that no process has. It stands for the peer when a snapshot is replayed like a sync.
-    pub const NOBODY: Incarnation = Incarnation(0);
-
-    /// The origin of all writes to strict tables, which come from the Raft log.
-    pub const LOG: Incarnation = Incarnation(1 << 63);
-}
-
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.name, self.started)
@@ -70,6 +62,14 @@ impl fmt::Display for NodeId {
 /// translate another's numbering. Any two incarnations collide with a probability of 2⁻⁶⁴.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Incarnation(pub u64);
+
+impl Incarnation {
+    /// An id that no process has. It stands for the peer when a snapshot is replayed like a sync.
+    pub const NOBODY: Incarnation = Incarnation(0);
+
+    /// The origin of all writes to strict tables, which come from the Raft log.
+    pub const LOG: Incarnation = Incarnation(1 << 63);
+}
 
 /// A 64-bit hash of the name of a table. Frames carry it in place of the name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

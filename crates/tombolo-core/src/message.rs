@@ -185,22 +185,30 @@ pub enum Message {
 }
 
 impl Message {
+    /// The table that the message is about; none if it is about the nodes.
+    pub fn table(&self) -> Option<TableId> {
+        match self {
+            Message::Declare { name, .. } => Some(TableId::of(name)),
+            Message::Attach { table, .. }
+            | Message::Ack { table, .. }
+            | Message::Sync { table, .. }
+            | Message::Report { table, .. }
+            | Message::MergeBlocked { table, .. }
+            | Message::Atomic { table, .. } => Some(*table),
+            Message::Dropped(_)
+            | Message::Join(_)
+            | Message::Released
+            | Message::Membership(_)
+            | Message::ClockRequest { .. }
+            | Message::ClockReply { .. } => None,
+        }
+    }
+
     /// Returns true if the message is queued in order with the ops of the data connection. Like
     /// ops, such a message is dropped when the queue overflows. That does no harm, because the
     /// requester retries.
     pub fn goes_with_ops(&self) -> bool {
         matches!(self, Message::Atomic { body, .. } if body.is_request_or_reply())
-    }
-}
-
-impl AtomicMessage {
-    /// Returns true for a request or a reply, also if it is relayed.
-    pub(crate) fn is_request_or_reply(&self) -> bool {
-        match self {
-            AtomicMessage::Request(_) | AtomicMessage::Reply { .. } => true,
-            AtomicMessage::Relayed { body, .. } => body.is_request_or_reply(),
-            _ => false,
-        }
     }
 }
 
@@ -345,6 +353,17 @@ pub enum AtomicMessage {
         /// The leader's reply.
         reply: Reply,
     },
+}
+
+impl AtomicMessage {
+    /// Returns true for a request or a reply, also if it is relayed.
+    pub(crate) fn is_request_or_reply(&self) -> bool {
+        match self {
+            AtomicMessage::Request(_) | AtomicMessage::Reply { .. } => true,
+            AtomicMessage::Relayed { body, .. } => body.is_request_or_reply(),
+            _ => false,
+        }
+    }
 }
 
 /// The request of a sync. It describes what the requester has, so that the responder can send the
@@ -597,27 +616,6 @@ pub struct Following {
     ///
     /// In the leader's own announcement, true means that the leader executes requests.
     pub lease: bool,
-}
-
-impl Message {
-    /// The table that the message is about; none if it is about the nodes.
-    pub fn table(&self) -> Option<TableId> {
-        match self {
-            Message::Declare { name, .. } => Some(TableId::of(name)),
-            Message::Attach { table, .. }
-            | Message::Ack { table, .. }
-            | Message::Sync { table, .. }
-            | Message::Report { table, .. }
-            | Message::MergeBlocked { table, .. }
-            | Message::Atomic { table, .. } => Some(*table),
-            Message::Dropped(_)
-            | Message::Join(_)
-            | Message::Released
-            | Message::Membership(_)
-            | Message::ClockRequest { .. }
-            | Message::ClockReply { .. } => None,
-        }
-    }
 }
 
 impl fmt::Display for Message {

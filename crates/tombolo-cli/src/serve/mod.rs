@@ -344,17 +344,6 @@ fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn Debug) -> fmt::
     }
 }
 
-impl LogQueue {
-    /// Waits until the queued lines are written, or the time limit is reached.
-    fn finish(&self) {
-        let (done, wait) = sync_channel(1);
-        // A full queue means that the output is stuck. Then the exit does not wait for it.
-        if self.sender.try_send(LogEntry::Flush(done)).is_ok() {
-            let _ = wait.recv_timeout(LOG_FLUSH_TIMEOUT);
-        }
-    }
-}
-
 enum LogEntry {
     Line(Vec<u8>),
     Flush(SyncSender<()>),
@@ -365,6 +354,17 @@ enum LogEntry {
 struct LogQueue {
     sender: SyncSender<LogEntry>,
     lost: Arc<AtomicU64>,
+}
+
+impl LogQueue {
+    /// Waits until the queued lines are written, or the time limit is reached.
+    fn finish(&self) {
+        let (done, wait) = sync_channel(1);
+        // A full queue means that the output is stuck. Then the exit does not wait for it.
+        if self.sender.try_send(LogEntry::Flush(done)).is_ok() {
+            let _ = wait.recv_timeout(LOG_FLUSH_TIMEOUT);
+        }
+    }
 }
 
 impl Write for LogQueue {
