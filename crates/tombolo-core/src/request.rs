@@ -73,7 +73,8 @@ pub struct Request {
     pub ack_timeout: u32,
 }
 
-/// The data of a request that is replicated with the op that executes the request.
+/// The id and the reply of an executed request. The op with its write carries them to every node,
+/// so that a later leader can answer a retry without executing the request again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequestRef<'a> {
     /// The id of the request.

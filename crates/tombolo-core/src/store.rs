@@ -1,4 +1,5 @@
-//! The interface between the core and the in-memory store of a table.
+//! The interface between the core and the in-memory store of a table: the trait [`Store`], the
+//! pages that syncs copy between stores, and the set of owners whose records are visible.
 //!
 //! The core replicates *records*, and knows each only by its encoded key. The store groups records
 //! by *client key*. For example, the field `f` of the hash `h` is one record, which the store keeps
@@ -18,7 +19,8 @@
 //!
 //! # Pages
 //!
-//! Syncs and snapshots carry *pages*: many records of one collection, in the store's own format.
+//! Syncs and snapshots carry *pages*: blocks in which the store packs many records of one
+//! collection, in its own format.
 //!
 //! Every element of a collection is a record with its own dot. Sent one by one, each element would
 //! be unpacked, encoded, decoded, looked up and packed again, which takes twenty times as long as
@@ -57,7 +59,6 @@
 //!
 //! - A *batch* is a group of changes that readers see at once.
 //! - A *walk* is a scan of all records, in short steps.
-//! - A *page* is a block in which the store packs elements of one collection.
 //! - An element is *cleared* if a range tombstone has deleted it, but it is not freed yet.
 
 use crate::causality::{Dot, VersionVector};

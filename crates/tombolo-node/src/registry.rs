@@ -622,6 +622,7 @@ impl RegistryHost {
     }
 }
 
+/// Strict tables, and the tables that they shadow.
 #[cfg(feature = "strict")]
 impl RegistryHost {
     /// Finds or creates a strict table, sets its configuration, and makes it accept writes. A new

@@ -48,8 +48,9 @@ const MIN_GROWTH: u64 = 16 << 20;
 /// directory.
 const MIN_IDLE_GROWTH: u64 = 256 << 10;
 
-/// A snapshot is due once the log has grown to this multiple of the state's size, even if the last
-/// snapshot was larger than that.
+/// The log may normally grow in proportion to the last snapshot. But the state may have shrunk
+/// since, for example by `FLUSHDB`. So a snapshot is also due once the log has grown to this
+/// multiple of the state's current size.
 const MAX_LOG_TO_STATE: u64 = 8;
 
 /// The host's state machine, with its position in the log. Clones share the same state.

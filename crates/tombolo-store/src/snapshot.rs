@@ -1,4 +1,5 @@
-//! Copy-on-write snapshots: the table as it was at one moment, read while writes continue.
+//! Copy-on-write snapshots: the table as it was at one moment, read while writes continue. Also
+//! exports, which present a snapshot as the keys of a Redis database.
 //!
 //! Snapshot files, backups and exports need a consistent state of the table, but must not block
 //! writers for the seconds that reading takes. Redis forks for this. Here, the writer saves the old

@@ -14,7 +14,8 @@
 //!
 //! # Conflict functions
 //!
-//! An application resolves concurrent writes by a *conflict function*.
+//! The policy of step 2 may be a *conflict function*, the application's own code. The end of this
+//! file has the types for such functions.
 //!
 //! For example, during a network partition one side sets `cart` to `apples`, and the other side to
 //! `pears`. After the heal, the key has two [`Sibling`]s. A [`Resolver`] gets both, and may return

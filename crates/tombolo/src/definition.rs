@@ -206,7 +206,7 @@ impl<'a, H: Handle> Definition<'a, H> {
     ///
     /// Default: [`Policy::Newest`] for a new table. An existing table keeps its policy.
     pub const fn policy(mut self, policy: Policy) -> Self {
-        // A constant cannot drop a value. The usual policies own no memory.
+        // A `const fn` cannot drop the old policy, so leak it. The usual policies own no memory.
         std::mem::forget(std::mem::replace(&mut self.config.policy, policy));
         self.function = None;
         self.named.policy = true;

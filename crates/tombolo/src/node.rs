@@ -1,4 +1,5 @@
-//! The public handle of a node.
+//! The public handle of a node, [`Node`]: its status and events, publish and subscribe, the other
+//! nodes, readiness, leaving the cluster, and backups.
 //!
 //! The methods carry the documentation for applications, and delegate to the crate `tombolo-node`.
 

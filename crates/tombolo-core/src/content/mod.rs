@@ -678,6 +678,7 @@ impl<S: Store> TableContent<S> {
     }
 }
 
+/// Client leases: publishing their events, and reclaiming and restoring their entries.
 impl<S: Store> TableContent<S> {
     /// If a client lease of `key` has ended or become live again, and watchers do not know that
     /// yet, publishes the event for `key` now. Call this before every change of the key, so that

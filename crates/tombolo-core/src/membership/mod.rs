@@ -496,8 +496,9 @@ impl NodeEntry {
             changed = true;
         }
         if news.forgotten > self.node.forgotten {
-            // Another node has forgotten this process, but the link proves that it is alive. So
-            // raise the odd count ("forgotten") to the next even count, which wins on every node.
+            // Another node has forgotten this process, but the link proves that it is alive. An odd
+            // `forgotten` count means "forgotten", and the larger count wins on every node. So
+            // refute the report by raising the count to the next even number.
             let objects = self.linked && news.is_forgotten();
             self.node.forgotten = news.forgotten.saturating_add(u32::from(objects));
             changed = true;
@@ -628,7 +629,7 @@ impl FormerNodes {
             }
             return if outdated { ReportCheck::Outdated } else { ReportCheck::Confirmed };
         }
-        // The sender does not know the newer count yet, so the entry is announced again.
+        // The sender has an outdated `forgotten` count, so gossip the current entry again.
         if announced.forgotten < end.forgotten {
             self.announce_again(&announced.id.name);
             return ReportCheck::Outdated;

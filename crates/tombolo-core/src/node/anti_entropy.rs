@@ -1,5 +1,6 @@
 //! Decides when each table syncs with which peer (rule "Syncs"), and sends the reports from which
-//! peers notice missing writes. The module `sync` has the exchange itself.
+//! peers notice missing writes. The module `sync` has the exchange itself. [`Replication`] makes
+//! these decisions for the node, and keeps a [`TableReplication`] for each table.
 //!
 //! There is no sync on a timer: a healthy cluster compares nothing. A table requests a sync from a
 //! peer when:
@@ -66,9 +67,9 @@
 //!    missed, and advances `seen`.
 //! 3. D syncs with the other peers, which by then have little to send.
 //!
-//! A *source* is a peer that D may copy the table from. With a single source, step 1 is skipped.
-//! Sources whose replica is open are preferred, and so are those of D's own site. A table that was
-//! restored from a snapshot starts at step 2.
+//! The *sources* of an initial sync are the peers that D may copy the table from. With a single
+//! source, step 1 is skipped. Sources whose replica is open are preferred, and so are those of D's
+//! own site. A table that was restored from a snapshot starts at step 2.
 //!
 //! # Reports
 //!
@@ -79,7 +80,7 @@
 //! the changes, about ten times a second. For example, after the writes A.8 and A.9, the report is
 //! just `{A: 9}`.
 //!
-//! A report also has the replica's *fingerprint*, a checksum of its live values.
+//! A report also has the replica's fingerprint.
 //!
 //! If node B is linked with A and C, but those two have no link, B also forwards their reports to
 //! each other.
@@ -1062,8 +1063,8 @@ impl TableReplication {
         }
     }
 
-    /// Returns true if this node has nothing to do for `peer`, because its leader brings that
-    /// peer's writes.
+    /// Returns true if this node need not sync with `peer`, because it gets that peer's writes
+    /// through the leader of its own site.
     fn is_left_to_leader(
         &self,
         cx: &Context<impl TableHost>,
@@ -1574,7 +1575,8 @@ type SyncId = (Incarnation, TableId);
 /// therefore goes to the first sync, so that at least one sync always completes.
 #[derive(Default, Debug)]
 struct SyncTurns {
-    /// The sync that had the last turn of the round.
+    /// The sync that had the most recent turn in the round robin. The next turn goes to the sync
+    /// after it.
     last: Option<SyncId>,
     /// True if the last step was one of the extra steps, which go to the first sync and alternate
     /// with the steps of the round robin.

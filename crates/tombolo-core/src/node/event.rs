@@ -242,9 +242,9 @@ pub enum Effect {
     ResolveConflicts {
         /// The table.
         table: TableId,
-        /// The number of linked peers that have joined the cluster, and have a lower id than this
-        /// node. They come before this node in replacing the siblings. `None` if this node must not
-        /// replace siblings at all.
+        /// This node's position among the nodes that may write the resolution: the number of linked
+        /// peers that have joined the cluster, and have a lower id. `None` if this node must not
+        /// write resolutions at all.
         rank: Option<usize>,
     },
     /// Both sides of a partition have written the table, and an operator or the policy has chosen

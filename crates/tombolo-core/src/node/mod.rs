@@ -23,8 +23,8 @@
 //!
 //! # Queries
 //!
-//! The driver changes the node machine with events, and reads it through queries. For
-//! example, [`Node::join_state`] says how far the node has come in joining its cluster, and
+//! The driver changes the node machine with events, and reads it through queries. For example,
+//! [`Node::join_state`] says how far the node has come in joining its cluster, and
 //! [`Node::unsynced_peers`] names the peers with which a table is not synced yet.
 //!
 //! After a network partition, each side may keep its own leader until the two have merged. Load

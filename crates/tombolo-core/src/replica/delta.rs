@@ -1,4 +1,5 @@
-//! Changes one record in the store, and describes that change.
+//! Changes one record in the store, and describes that change. In a direct transaction, the
+//! descriptions wait for the commit (see "Pending writes").
 //!
 //! Whenever the store loses a version, the live dots, the feed and the *fingerprint* (the checksum
 //! of all live values) must change too. So a [`KeyWriter`] lists each such version in the replica's

@@ -358,8 +358,8 @@ impl LeaseIndex {
         self.queues.range(all).map(|&(_, order, id)| (order, id))
     }
 
-    /// Returns the first lease in the queue of `phase`, if its `LeaseState::order` is at most
-    /// `last`.
+    /// Returns the first lease in the queue of `phase`, if that lease is due. Each queue is sorted
+    /// by `LeaseState::order`, usually a time, and a lease is due if that is at most `last`.
     fn first_due(&self, phase: LeasePhase, last: u64) -> Option<LeaseId> {
         self.queue(phase).next().filter(|(order, _)| *order <= last).map(|(_, id)| id)
     }

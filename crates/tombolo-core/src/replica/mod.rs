@@ -24,9 +24,10 @@
 //! - A version is *hidden* while its owner is down, in a table with `owner_down=hide`.
 //! - A *bag* is a table with several values for each key.
 //!
-//! This file merges the versions of other nodes ([`Replica::merge`]), and removes expired values.
-//! `write.rs` has local writes, `reclaiming.rs` the records of expired collections, and `owners.rs`
-//! and `leases.rs` hidden records.
+//! This file merges the versions of other nodes ([`Replica::merge`]), removes expired values, and
+//! tracks whether the table is catching up. The sections below explain the last two. `write.rs` has
+//! local writes, `reclaiming.rs` the records of expired collections, and `owners.rs` and
+//! `leases.rs` hidden records.
 //!
 //! # Expiry
 //!

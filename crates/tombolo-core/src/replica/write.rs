@@ -481,6 +481,7 @@ pub struct PrebuiltPages {
     pub pages: Vec<ChunkPage>,
 }
 
+/// Writing entire pages.
 impl<S: Store> Replica<S> {
     /// Writes many new elements of a collection by inserting the pages `built` into the store.
     /// Returns the number of records written. See

@@ -397,8 +397,9 @@ pub struct Arrivals {
 struct WatchedKey {
     watchers: usize,
     arrivals: u64,
-    /// `None` if the key has not changed since [`Arrivals::take`] last returned it. Otherwise the
-    /// flag that `take` will return with the key.
+    /// `None` if the key has not changed since [`Arrivals::take`] last returned it. Otherwise true
+    /// if the key has had arrivals or may have lost a consumer group, and false if elements were
+    /// only removed or delivered.
     fresh: Option<bool>,
 }
 

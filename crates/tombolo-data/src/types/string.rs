@@ -14,9 +14,9 @@
 //! and scores use the same [`Increment`].
 //!
 //! Each increment computes two numbers: the result that Redis would give, and the number that
-//! readers will get by adding the shards. With floats these can differ. The command then sets the
-//! key to Redis's result, unless that could lose concurrent increments
-//! ([`Transaction::may_be_inexact`]).
+//! readers will get by adding the shards. With floats, which are computed as [`LongDouble`]s, these
+//! can differ. The command then sets the key to Redis's result, unless that could lose concurrent
+//! increments ([`Transaction::may_be_inexact`]).
 //!
 //! A table without collections has no shards. There an increment writes the new total as a string,
 //! and the later of two concurrent totals wins.

@@ -7,7 +7,8 @@
 //!
 //! Suppose that a table has the policy `last_version(/rev)`, and that the two sides of a partition
 //! wrote `{"rev": 7}` and `{"rev": 7.5}` under one key. Every node must keep the same record,
-//! although the fields have different types. So each field becomes a [`Scalar`].
+//! although one field is an integer and the other a float. As scalars they are comparable, and 7.5
+//! wins.
 //!
 //! Invariant: the order of scalars is total, and depends on nothing but their values.
 

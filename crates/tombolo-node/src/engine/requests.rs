@@ -5,8 +5,8 @@
 //!
 //! Suppose that a client of follower B sends `INCR n`. [`Engine::request`] passes the call to the
 //! node machine, and waits for the reply. The node machine finds the leader, repeats the request
-//! when that is safe, and applies the timeouts (rule "Requests to the leader"). If the caller's
-//! future is dropped, the request is cancelled on this node and on the leader.
+//! when that is safe, and applies the timeouts. If the caller's future is dropped, the request is
+//! cancelled on this node and on the leader.
 //!
 //! # The leader
 //!
@@ -320,7 +320,8 @@ struct SharedPart<'a> {
 }
 
 impl SharedPart<'_> {
-    /// Waits for the reply to the shared request, and returns the result of this part.
+    /// Waits for the reply to the shared request, and returns the result of this caller's
+    /// operations.
     async fn reply(&self) -> (Reply, Option<String>) {
         let reply = poll_fn(|context| self.request.poll_reply(self.index, context)).await;
         self.table.mesh().delegation().wake_others();

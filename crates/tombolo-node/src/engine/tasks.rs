@@ -81,8 +81,8 @@ fn spawn<F: Future<Output = ()> + Send + 'static>(
 /// wake at the same multiples, and so share one wake-up.
 async fn next_run(period: Duration, idle_period: Duration, work: impl Future<Output = ()>) {
     tokio::select! {
-        // Check for work first, so that a run that is overdue by the idle period does not start at
-        // once. That run would delay the writes that have just ended the idle time.
+        // If both are ready, prefer `work`, which waits for the next multiple of `period`. The idle
+        // timer would start the run at once, and so delay the writes that have just arrived.
         biased;
         () = work => multiple_of(period).await,
         () = multiple_of(idle_period.max(period)) => {}

@@ -1,8 +1,10 @@
 //! The operations of an operator, such as altering a table, approving a merge or removing a node.
 //!
-//! Most operations are commands to the node machine in `tombolo-core`, which tells the
-//! peers. A change to a strict table is an entry in the Raft log instead, so it needs a majority,
-//! and its method is asynchronous.
+//! Most operations are commands to the node machine in `tombolo-core`, which tells the peers. A
+//! change to a strict table is an entry in the Raft log instead, so it needs a majority, and its
+//! method is asynchronous.
+//!
+//! The second `impl` block assigns Redis database numbers to strict tables.
 
 #[cfg(feature = "strict")]
 use super::{CreateError, check_table};

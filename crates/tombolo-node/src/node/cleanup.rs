@@ -240,8 +240,9 @@ impl StaleWrites {
                 is_value_of(*ended) || seen.covers(entry.dot) && !is_by(*by)
             }
             StaleWrites::Before(start) => {
-                // Timestamps are not enough, because the clock may have been set back between the
-                // previous process and this one. So the previous process's values are always stale.
+                // A write of another process is stale if it is older than `start`. But the clock
+                // may have been set back during this node's restart. So the values of its previous
+                // process are stale whatever their timestamps.
                 engine.lifecycle().predecessor().is_some_and(|it| is_value_of(it.incarnation()))
                     || entry.timestamp.millis() < *start && !is_by(engine.me().incarnation())
             }

@@ -12,8 +12,8 @@
 //! order. While acknowledgements are missing, A sends probes. If C's reply shows a loss, or if the
 //! route changes, A starts a new *attempt* at the first unacknowledged item.
 //!
-//! Each protocol message of a stream (an item, a probe or an acknowledgement) is a *step*, and
-//! travels in an *envelope* that lists its route. If A must drop a published message, it queues a
+//! Each protocol message of a stream (an item, a probe or an acknowledgement) is a *step*, and is
+//! sent in an *envelope* that lists its route. If A must drop a published message, it queues a
 //! *gap* item instead, which makes C disconnect the subscribers of that message.
 //!
 //! # Confirming a subscription
@@ -312,8 +312,7 @@ impl PubsubPeer {
         link.flush_topics();
     }
 
-    /// Sends the queued subscriptions and pings at once, [ahead](crate::pubsub::peer) of any
-    /// backlog.
+    /// Sends the queued subscriptions and pings at once, [ahead](self#early-copies) of any backlog.
     pub(super) fn expedite(&self) {
         self.outbox.lock().expedite();
         self.flush();
@@ -780,9 +779,9 @@ pub(super) enum StreamStep {
     /// `received` was lost, and the sender must retransmit from there. `failed` then repeats the
     /// `attempt` of the probe that revealed the loss.
     Ack { received: u64, failed: Option<u64> },
-    /// An [early copy](crate::pubsub::peer): a duplicate of the control item `number`, which
-    /// bypasses the backlog of messages. The receiver may apply it only if it has applied all
-    /// control items with numbers below `after`.
+    /// An [early copy](self#early-copies): a duplicate of the control item `number`, which bypasses
+    /// the backlog of messages. The receiver may apply it only if it has applied all control items
+    /// with numbers below `after`.
     Early { number: u64, after: u64 },
 }
 
@@ -819,8 +818,8 @@ impl EnvelopeHeader<'_> {
     }
 }
 
-/// Returns how many more bytes of early copies may be queued on the control connection of `link`,
-/// within [`MAX_BURST`].
+/// Returns how many more bytes of [early copies](self#early-copies) may be queued on the control
+/// connection of `link`, within [`MAX_BURST`].
 pub(super) fn free_bytes(link: &Link) -> usize {
     MAX_BURST.saturating_sub(link.control().waiting() as usize)
 }

@@ -1,5 +1,6 @@
-//! The requester's side of strict tables: requests, changes of the catalog, and whether this node
-//! can serve.
+//! The requester's side of strict tables: requests, whether this node can serve, and changes of the
+//! *catalog*, the list of strict tables in the Raft log. To *publish* the catalog is to show its
+//! tables to a node's users.
 //!
 //! # A request
 //!
@@ -23,16 +24,14 @@
 //!
 //! A node that has not caught up with the log also cannot be sure which tables exist. It only has
 //! *hints*: the table names and database numbers that its peers and its snapshot files mention (see
-//! [`CatalogView`]). [`Strict`] compares the hints with the *published
-//! catalog*, the list of strict tables that users see.
+//! [`CatalogView`]). [`Strict`] compares the hints with the published catalog.
 //!
 //! # Changing the catalog
 //!
-//! The *catalog* is the list of strict tables in the Raft log. A change creates, alters or drops a
-//! strict table, or removes a voter. It is sent to the leader like any other request, and its
-//! result comes from applying the log. The requester then gives the linked nodes a moment to
-//! *publish* the change, that is, to show it to their users. So a client that switches nodes
-//! usually finds its table.
+//! A change creates, alters or drops a strict table, or removes a voter. It is sent to the leader
+//! like any other request, and its result comes from applying the log. The requester then gives the
+//! linked nodes a moment to publish the change. So a client that switches nodes usually finds its
+//! table.
 //!
 //! ## Reserving a database number
 //!

@@ -483,6 +483,7 @@ impl RawTable {
     }
 }
 
+/// Reads in key order.
 impl RawTable {
     /// Calls `visit` with the records from `from` to `to`, in the order of their keys' bytes, until
     /// `visit` returns `Break`. It takes no lock. A record that exists during the entire call is
@@ -742,6 +743,7 @@ impl RawTable {
     }
 }
 
+/// Keys and values as text, and checks of their encoding.
 impl RawTable {
     /// Returns true if the table contains serialized Rust values: see [`Encoding::Typed`].
     #[inline]

@@ -63,6 +63,7 @@ const ENTRY_COPIES: usize = 6;
 /// nearly used up.
 const MIN_ENTRY_BUDGET: usize = 8 << 20;
 
+/// Ops, and the acknowledgements that have arrived for them.
 impl RawTable {
     /// Maximum number of a peer's records that are applied under one acquisition of the lock. A
     /// transaction is never divided, so one with more records exceeds this limit.
@@ -239,6 +240,7 @@ fn all_peers_if_they_have(locked: &LockedState, receipt: Receipt) -> Option<Arc<
     all_have.then(|| locked.peers().names())
 }
 
+/// Waiting for acknowledgements.
 impl RawTable {
     /// Waits until the nodes that `ack` requires have the write of `receipt`. They then also have
     /// all earlier writes of the same node to this table.
@@ -432,6 +434,7 @@ pub struct Stale {
     pub freshness: Freshness,
 }
 
+/// The freshness of this replica.
 impl RawTable {
     /// Returns upper bounds on the age of this node's replica, that is, on how long ago a write
     /// could have been made that is still missing here.
@@ -496,6 +499,7 @@ impl Digest {
     pub const PARTS: u32 = 256;
 }
 
+/// Comparing replicas.
 impl RawTable {
     /// Compares this node's replica with that of every other node. It sends no message, but uses
     /// the version vector and the checksum of the values ([fingerprint](RawTable::fingerprint))
@@ -671,6 +675,7 @@ pub enum DumpError {
     Decode(#[from] crate::encoding::error::DecodeError),
 }
 
+/// Dumps of a peer's replica.
 impl RawTable {
     /// Returns every record of the table as readers on the linked node `node` see it: pairs of key
     /// and value. In a bag, a key appears once for each of its values. With this node's own name it

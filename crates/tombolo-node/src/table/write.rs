@@ -43,7 +43,8 @@
 //!
 //! The file follows a write's path: the public methods, which only build a request; `submit`; the
 //! three steps; the leader's side; and the lock under which every commit happens. The two kinds of
-//! batch, [`TransactionBatch`] and [`RawBatch`], come last.
+//! batch, [`TransactionBatch`] and [`RawBatch`], come last. A `TransactionBatch` holds the table's
+//! lock for local writes, so step 1 and the commit are its methods, and appear before the type.
 //!
 //! # Terms
 //!

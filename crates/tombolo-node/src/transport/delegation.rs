@@ -42,8 +42,8 @@ use tokio::sync::Notify;
 /// others.
 const MIN_DELEGATED_WAITERS: usize = 4;
 
-/// The maximum number of times that the writer which has promised the next flush yields, so that
-/// other tasks can add their writes.
+/// The writer that has claimed the next flush first yields, so that other tasks can add their
+/// writes. It yields at most this many times.
 const MAX_YIELDS: usize = 8;
 
 /// The states of the watchdog, which does delegated jobs if the application fails to:

@@ -873,8 +873,8 @@ pub struct SideEffects {
     /// the commit, so that a subscriber finds the script's writes.
     pub messages: Vec<PendingMessage>,
     /// If the first command is a blocking one that found no element: its position in the order of
-    /// arrival among the blocked clients. The client's node keeps this rank in the command's ticket
-    /// for later attempts.
+    /// arrival among the blocked clients. The client's node sends this rank with later attempts, so
+    /// that the client keeps its position in the wait queue.
     pub rank: Option<u64>,
 }
 

@@ -311,7 +311,8 @@ fn read_node<E: From<ReadError>>(
         let has_same_names = flags & SAME_NAMES != 0;
         let count = if has_same_names { names.len() } else { 2 * read_count(input, &mut node)? };
         read_elements(input, &mut node, count, &mut stored)?;
-        // Skip the number of the entry's elements, which serves readers that iterate backwards.
+        // Each entry ends with the number of its elements, so that Redis can iterate backwards.
+        // That number is not needed here.
         input.valid(node.number())?;
         if flags & DELETED != 0 {
             continue;

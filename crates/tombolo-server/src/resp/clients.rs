@@ -1,4 +1,4 @@
-//! The connections of a server, as other connections see them.
+//! The connections of a server, as other connections see them and affect them.
 //!
 //! A connection's `Session` is private to its task. But `CLIENT LIST`, `CLIENT KILL` and
 //! `CLIENT UNBLOCK` act on other connections, and a write must reach the clients that cache its

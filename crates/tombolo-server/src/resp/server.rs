@@ -1,4 +1,5 @@
-//! The state that all connections of a Redis server share, and the lookup of their tables.
+//! The state that all connections of a Redis server share, the lookup of their tables, and the
+//! server-wide eviction policy.
 //!
 //! [`ServerState`] composes the parts, such as the users, the list of clients and the statistics.
 //! Commands reach it through `Session::server`.

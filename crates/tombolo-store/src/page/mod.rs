@@ -6,6 +6,9 @@
 //! A.702 in one millisecond. The page has the first of these versions as its [`Anchor`], and the
 //! three elements store the distances 0, 1 and 2 in one byte each.
 //!
+//! This file has the layout of a page, its search, and the checks of foreign pages. [`row`] reads
+//! and packs single rows. [`mod@edit`] changes a page in place, and builds new pages.
+//!
 //! # Layout
 //!
 //! Each version is a [*row*](row). The rows of one element (its value, the counter shards with its
@@ -37,8 +40,6 @@
 //! only one name. Only an insertion needs the rank of a missing element, and finds it by a binary
 //! search that hashes some names. All other pages use binary search. Lists and streams mostly
 //! change at their ends, so their search tries the ends first.
-//!
-//! [`row`] reads and packs single rows. [`mod@edit`] changes a page in place, and builds new pages.
 //!
 //! # Pages from peers and files
 //!

@@ -2,8 +2,8 @@
 //!
 //! A typed handle is a [`RawTable`] of bytes, plus a [`Codec`] and the default options of its
 //! writes. This file has the handle itself, its leases and its conflicts. The other methods are in
-//! `read`, `write` and `transaction`. All writing methods return a [`Write`],
-//! which `pending` explains.
+//! `read`, `write` and `transaction`. All writing methods return a [`Write`], which `pending`
+//! explains.
 
 mod bag;
 mod pending;

@@ -32,7 +32,7 @@
 //! Invariant: when a leader executes, every earlier leader in its tree has stopped, and that
 //! leader's writes have arrived. There are two exceptions. For a *flapping* peer, whose links keep
 //! breaking, a leader waits only [`FLAPPING_PEER_TIMEOUT`]. And the election may skip unresponsive
-//! peers (see `mod.rs`).
+//! peers (see "Skipping unresponsive peers" in the [parent module](super)).
 //!
 //! # Merging peers
 //!

@@ -1,4 +1,5 @@
-//! The `TOMBOLO` subcommands that manage the cluster, its tables, and their leases and conflicts.
+//! The `TOMBOLO` subcommands that manage the cluster, its tables, and their pauses, leases and
+//! conflicts.
 //!
 //! Redis has no commands for these tasks, so Tombolo adds one container command, which any Redis
 //! client can send. For example, `TOMBOLO CREATE rooms KIND bag INDEX 4` creates a table that
@@ -6,7 +7,8 @@
 //!
 //! The handlers here only parse arguments and encode replies. The operations that HTTP offers too
 //! are in [`crate::admin`] and `table_creation`. The other `TOMBOLO` subcommands are in the sibling
-//! modules `range` and `wait`.
+//! modules `range` and `wait`, except for `LEASE` and `WITH`, which are data commands of
+//! `tombolo-redis`.
 //!
 //! # Conflicts
 //!
