@@ -267,5 +267,8 @@ fn remarks(table: &RestoredTable) -> Vec<String> {
         .kept_policy
         .as_ref()
         .map(|both| format!("the conflict policy was not changed: {both}"));
-    owned.into_iter().chain(policy).chain(table.missing_function.clone()).collect()
+    let settings = table.kept_settings.as_ref().map(|both| {
+        format!("the settings were not changed: {both}. Use `tombolo alter` to change them")
+    });
+    [owned, policy, settings, table.missing_function.clone()].into_iter().flatten().collect()
 }

@@ -349,6 +349,7 @@ impl Restore {
         let mut report = RestoredTable { name, created: table.is_none(), ..Default::default() };
         match table.as_ref().map(|table| table.config()) {
             Some(known) if takes_keys_of(&known, &saved, had_fragments) => {
+                report.kept_settings = describe_kept_settings(&known, &saved);
                 policy = known.policy;
                 report.kept_policy = (policy != saved.policy)
                     .then(|| format!("it is {policy} here, and {} in the backup", saved.policy));
@@ -464,6 +465,28 @@ impl Restore {
         }
         RestoreError::Late { nodes }
     }
+}
+
+/// Names the settings, apart from the policy, that an existing table with the configuration `known`
+/// keeps although the backup has others. `None` if there are none.
+fn describe_kept_settings(known: &TableConfig, saved: &TableConfig) -> Option<String> {
+    let settings = |config: &TableConfig| {
+        let max_memory = config.max_memory.map_or_else(|| "none".into(), |it| it.to_string());
+        [
+            ("merge", config.merge.to_string()),
+            ("max_memory", max_memory),
+            ("evict", config.evict.to_string()),
+        ]
+    };
+    let differences: Vec<_> = settings(known)
+        .into_iter()
+        .zip(settings(saved))
+        .filter(|(here, saved)| here != saved)
+        .map(|((name, here), (_, saved))| {
+            format!("{name} is {here} here, and {saved} in the backup")
+        })
+        .collect();
+    (!differences.is_empty()).then(|| differences.join("; "))
 }
 
 /// Returns true if keys from a table with the configuration `saved` mean the same in a table with
@@ -793,6 +816,10 @@ pub struct RestoredTable {
     /// Set if the table's conflict policy differs from the one in the backup. The message names
     /// both. The table keeps its own policy.
     pub kept_policy: Option<String>,
+    /// Set if the table's `merge` setting, memory limit or eviction policy differs from the backup.
+    /// The message names both values of each. The table keeps its own settings.
+    #[serde(default)]
+    pub kept_settings: Option<String>,
     /// Set if the cluster still lacks the table's conflict function. The message says how to add
     /// it.
     pub missing_function: Option<String>,

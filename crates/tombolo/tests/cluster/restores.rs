@@ -377,6 +377,22 @@ async fn a_table_with_another_policy_is_restored() {
 }
 
 #[tokio::test]
+async fn a_restore_names_the_settings_that_it_has_not_changed() {
+    let source = start("n1", &[]).await;
+    let config = TableConfig { merge: "manual".parse().unwrap(), ..TableConfig::default() };
+    source.as_ref().raw_table_with("t", config).await.unwrap();
+    let file = file(&source, None).await;
+    assert_eq!(restored(&source, &file, false).await[0].kept_settings, None);
+
+    let node = start("n2", &[]).await;
+    let config = TableConfig { max_memory: Some(1 << 20), ..TableConfig::default() };
+    node.as_ref().raw_table_with("t", config).await.unwrap();
+    let expected = "merge is auto here, and manual in the backup; \
+                    max_memory is 1048576 here, and none in the backup";
+    assert_eq!(restored(&node, &file, false).await[0].kept_settings.as_deref(), Some(expected));
+}
+
+#[tokio::test]
 async fn a_table_whose_policy_cannot_store_the_saved_keys_refuses_the_backup() {
     let config_of = |kind, policy: &str| TableConfig {
         kind,
