@@ -7,7 +7,7 @@ fields of every session that was kept alive, and none of the others.
 
 In the first TTL of the partition, both sides also cache pages, so that they have to evict sessions.
 A session that its own side evicts was not kept alive, and is only counted. The pages have expired
-before the heal, so all sessions fit then.
+before the heal, so all sessions fit then, if the limit also leaves a few MiB for the heal itself.
 
 Every node runs in a control group whose limit is what a container would get for its `max-memory`.
 
@@ -197,6 +197,10 @@ def report(nodes, title):
                          for name, it in zip(nodes.names, memory)), flush=True)
 
 
+def evictions(nodes):
+    return sum(nodes.status(node)["memory"]["evicted"] for node in range(3))
+
+
 def play(nodes, store, options):
     """Plays the partition and the heal, while the clients run."""
     time.sleep(options.ttl)
@@ -208,6 +212,7 @@ def play(nodes, store, options):
         store.caches_pages = number == 0
         time.sleep(options.ttl)
         report(nodes, "in the partition")
+    evicted = evictions(nodes)
     store.phase = "heal"
     for node in range(3):
         nodes.heal(node)
@@ -215,6 +220,8 @@ def play(nodes, store, options):
     store.phase = "after"
     time.sleep(2 * options.ttl)
     report(nodes, "after the heal")
+    if evicted := evictions(nodes) - evicted:
+        print(f"the heal has evicted {evicted} keys, which count as LOST; try a lower --full")
 
 
 def run(nodes, groups, options):
