@@ -420,14 +420,13 @@ impl<'k> ClusterView<'k> {
     }
 
     /// Returns the writes that a node must have before it frees the garbage that this step frees.
-    /// `None` if no node is absent, because the step has then waited for all nodes.
     ///
     /// For example, node A has confirmed nothing for a minute, so node B no longer keeps a reset
     /// for A. But A may still get B's ops, and lack increments that the reset cancels. So B's op
-    /// depends on the returned writes. The recipients have them already, and never wait.
-    pub(crate) fn dependencies(&self) -> Option<VersionVector> {
-        let writes = self.delivered.as_ref().map_or(&*self.seen, |it| &it.writes);
-        self.absence.is_some().then(|| writes.clone())
+    /// depends on the returned writes. A may lack them even once it is present again, because it
+    /// then has confirmed only older writes. A node that has kept up has them, and never waits.
+    pub(crate) fn dependencies(&self) -> &VersionVector {
+        self.delivered.as_ref().map_or(&*self.seen, |it| &it.writes)
     }
 
     /// Returns true if elements may still arrive for the TTL record `record`. The record may have

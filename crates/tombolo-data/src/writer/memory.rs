@@ -346,7 +346,8 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let Ok(losers) = collector.step(&mut transaction, &cluster, is_protected) else {
             return false;
         };
-        if let Some(writes) = cluster.dependencies().filter(|_| transaction.written() > 0) {
+        if transaction.written() > 0 {
+            let writes = cluster.dependencies().clone();
             self.table.depend_on(&writes);
         }
         self.table.note_overrun(Budget::Garbage, collector.take_freed_early());

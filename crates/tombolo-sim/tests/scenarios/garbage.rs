@@ -536,6 +536,20 @@ fn a_node_that_frees_garbage_before_the_writes_that_it_hides_is_catching_up() {
     }
 }
 
+/// Node 0 is present again after a long lag, but has confirmed only writes from before the counter.
+#[test]
+fn a_node_that_has_just_confirmed_old_writes_does_not_free_garbage_unnoticed() {
+    let story = format!(
+        "send 1 SET k2 a \n send 2 SET k3 a \n wait 200
+         delay 2 0 ops 2500 \n delay 2 0 messages 2500 \n delay 0 1 messages 2500
+         send 2 SET k3 x \n wait 100
+         send 2 INCRBY k0 1 \n send 2 INCRBY k0 2 \n drain \n send 1 DEL k0 \n wait 1500
+         delay 2 0 ops 0 \n deliver 2 0 ops 1 \n delay 2 0 ops 900 \n wait 50
+         {PRESSURE} \n catching-up 0"
+    );
+    among_three_sites(100_000, &story);
+}
+
 #[test]
 fn garbage_does_not_wait_for_late_writes_to_a_node_without_a_link() {
     let story = "crash 0 \n send 1 SET k2 a ; DEL k2 \n wait 200
