@@ -42,7 +42,8 @@ struct PeerClock {
     linked: bool,
 }
 
-/// The time that a node follows, and the measurements of other clocks from which it is derived.
+/// The *cluster time*, on which the majority of the nodes' wall clocks agree, with the measurements
+/// from which it is derived. A node uses this time, so that one wrong clock does no harm.
 #[derive(Debug)]
 pub struct ClusterClock {
     /// Tolerated difference between two correct clocks, in milliseconds.
@@ -52,8 +53,8 @@ pub struct ClusterClock {
     /// Offset of this node's wall clock from the monotonic clock, in milliseconds.
     own: i64,
     peers: BTreeMap<Incarnation, PeerClock>,
-    /// The times of the processes that refused to link, by address: the offset from the monotonic
-    /// clock, and the time of the refusal.
+    /// The processes that refused to link because their time differs from this node's, by address.
+    /// For each: the offset of its time from this node's monotonic clock, and when it refused.
     refusals: BTreeMap<String, (i64, Millis)>,
     /// The time since which a majority of the clocks has disagreed with the cluster time.
     outvoted_since: Option<Millis>,
@@ -201,7 +202,8 @@ impl ClusterClock {
         // met, and refuse each other, would keep two wrong times after their clocks were corrected.
         let Some(middle) = self.majority(monotonic).or(self.peers.is_empty().then_some(self.own))
         else {
-            // The wait of `CLOCK_MAJORITY_DELAY` restarts whenever there is no majority.
+            // No majority of the clocks agrees, so the cluster time continues. The delay before a
+            // large jump (`CLOCK_MAJORITY_DELAY`) starts again with the next majority.
             self.outvoted_since = None;
             return;
         };
@@ -226,7 +228,8 @@ impl ClusterClock {
         }
     }
 
-    /// The median of the clocks that agree, if they are the majority.
+    /// Returns the median of the largest group of clocks that are within `max_drift` of each other,
+    /// or `None` if that group is not a majority of the known clocks.
     fn majority(&self, monotonic: Millis) -> Option<i64> {
         let mut clocks: Vec<i64> = self.peers.values().map(|reading| reading.ahead).collect();
         clocks.push(self.own);

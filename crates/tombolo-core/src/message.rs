@@ -112,7 +112,7 @@ pub enum Message {
         /// The sequence number of the last op that is acknowledged.
         seq: u64,
     },
-    /// A step of anti-entropy (rule "Syncs").
+    /// One message of a sync, in which a node fetches the writes that it has missed (rule "Syncs").
     Sync {
         /// The table.
         table: TableId,
@@ -141,7 +141,7 @@ pub enum Message {
     MergeBlocked {
         /// The table.
         table: TableId,
-        /// Number of nodes in the sender's side.
+        /// The number of nodes on the sender's side of the partition.
         nodes: u32,
         /// The lowest node name in the sender's side.
         lowest: String,
@@ -159,7 +159,7 @@ pub enum Message {
     Atomic {
         /// The table.
         table: TableId,
-        /// The lease message, request or reply.
+        /// The election message, request or reply.
         body: AtomicMessage,
     },
     /// The sender's progress in joining its cluster (rule "Joining a cluster"). Sent on a new link
@@ -215,12 +215,12 @@ impl Message {
 /// The progress of a process in joining its cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum JoinState {
-    /// The node is linked with no node that has joined.
+    /// The node has found no cluster yet: none of its linked peers is `Joined`.
     #[default]
     Searching,
     /// The node is linked with a node that has joined, and is in the initial sync of its tables.
     Joining,
-    /// The node has every table of the cluster, or has bootstrapped the cluster. It stays in this
+    /// The node has every table of the cluster, or has started a new cluster. It stays in this
     /// state during a partition.
     Joined,
 }
@@ -230,8 +230,10 @@ pub enum JoinState {
 pub enum SyncBody {
     /// Requests the versions that the requester lacks.
     Request(SyncRequest),
-    /// Says that some checksums in the request's [`OriginDigest`] differ from the responder's. The
-    /// requester must repeat its request, and list the origins of those groups one by one.
+    /// Asks for a more detailed request. To stay small, a request has only a checksum for each
+    /// group of old origins ([`OriginDigest`]), and some of those checksums differ on the
+    /// responder. The requester must repeat its request, and list the origins of those groups one
+    /// by one.
     NeedOrigins {
         /// The numbers of the groups whose origins must be listed.
         parts: Vec<u8>,
@@ -263,8 +265,8 @@ pub enum SyncBody {
 /// The last message of a sync response: the responder's dots at the start of the response.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct SyncEnd {
-    /// The live dots of the origins whose `seen` or checksum differs from the requester's, or of
-    /// which the requester has reclaimed dots.
+    /// The responder's live dots, by origin. An origin is left out if both nodes have the same
+    /// `seen` and the same checksum for it, and the requester has reclaimed none of its dots.
     pub live: Vec<LiveSet>,
     /// The dots that the responder has removed although its `seen` does not cover them, for example
     /// because the write that replaces them arrived first. Some of them may be reclaimed rather
@@ -273,8 +275,8 @@ pub struct SyncEnd {
     /// The dots that the responder has freed as expired, and that are therefore not dead
     /// (rule "Expired collections").
     pub reclaimed: Dots,
-    /// What the responder knows about freed client leases beyond its records, such as which leases
-    /// may have lost a record (rule "Client leases").
+    /// Facts about client leases that the responder's records do not show, because it has freed the
+    /// records. An example is which leases may have lost a record (rule "Client leases").
     pub leases: LeaseNotes,
 }
 
@@ -311,8 +313,8 @@ pub enum AtomicMessage {
         /// True if the sender's side executes no request until the merge has ended.
         defers: bool,
     },
-    /// Says that the sender's side has the writes that the receiver had when the two linked. Two
-    /// nodes elect a common leader once each has sent this message.
+    /// Says that the sender, and the nodes that share its leader, have the writes that the receiver
+    /// had when the two linked. Two nodes elect a common leader once each has sent this message.
     CaughtUp {
         /// True if the receiver is to repeat its own `CaughtUp`, in case it has sent one before.
         wants_reply: bool,
@@ -459,12 +461,14 @@ pub struct Chunk {
     /// The components of the responder's `seen` that advanced between the start of the response and
     /// the reading of this chunk.
     pub seen_since: VersionVector,
-    /// Further writes of which the response may contain only a part, because the responder is
-    /// itself catching up, or its table has changed during the response. The requester may have
-    /// incomplete transactions until its `seen` covers these writes (rule "Catching up").
+    /// Writes that the response may contain only in part, beyond the `seen` with which it began.
+    /// That happens if the responder is itself catching up, or its table has changed during the
+    /// response. The requester may show incomplete transactions until its `seen` covers these
+    /// writes (rule "Catching up").
     pub ahead: VersionVector,
-    /// The responder's reclaimed dots that no earlier chunk has named. No key lists them as live,
-    /// but the requester must not treat them as dead (rule "Expired collections").
+    /// The dots that the responder has freed as expired, except those that an earlier chunk has
+    /// named. No key lists them as live, but they were not deleted, so the requester must not
+    /// remove its own versions for that reason (rule "Expired collections").
     pub reclaimed: Dots,
     /// The dots that the responder has removed although its `seen` does not cover them, except
     /// those that an earlier chunk has named. For example, the responder has B.9, which replaces
@@ -569,8 +573,8 @@ pub enum LeaderPriority {
     Preferred,
     /// The default priority.
     Ordinary,
-    /// The node is leaving, has stalled, or has overdue work. It leads only while no other node
-    /// can.
+    /// The node is leaving, is recovering from a long pause of its process, or is stuck in a
+    /// request. It leads only while no other node can.
     Leaving,
 }
 
@@ -586,12 +590,13 @@ pub struct Route {
     pub term: u64,
     /// The nodes of the chain: the leader first, and last the node that has this route.
     pub path: Vec<Incarnation>,
-    /// The number of links on the path, plus a large penalty for each flapping link.
+    /// The number of links on the path, plus a large penalty for each link that keeps breaking.
     pub cost: u32,
 }
 
 impl Route {
-    /// Returns true if both routes lead to the same term of the same leader.
+    /// Returns true if both routes lead to the same leader, in the same period of its leadership
+    /// (`term`).
     pub(crate) fn agrees(&self, other: &Route) -> bool {
         self.term == other.term && self.path.first() == other.path.first()
     }
@@ -606,7 +611,8 @@ impl Route {
 /// (rule "Choosing a leader"). Each announcement replaces the previous announcement.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Following {
-    /// The route to the leader; `None` if the node knows no open copy of the table.
+    /// The node's leader, and the chain of links to it. `None` if the node knows of no open replica
+    /// of the table, so that no node can lead.
     pub route: Option<Route>,
     /// The version number of the route: the number of times that it has changed.
     pub serial: u64,

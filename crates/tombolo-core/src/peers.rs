@@ -21,7 +21,8 @@ use crate::replica::Replica;
 use crate::store::Store;
 use alloc::collections::{BTreeMap, BTreeSet};
 
-/// The number of origins for which one link tracks forwarded ops.
+/// A peer may forward the ops of other origins, such as a leader that has no link to this node.
+/// This is the maximum number of such origins for which one link tracks the ops that have arrived.
 const MAX_RELAYED_ORIGINS: usize = 64;
 
 /// The linked peers of one table.
@@ -32,16 +33,19 @@ pub struct PeerSet {
     /// The peers that already send their ops to this node, while this node does not send to them
     /// yet.
     not_yet_attached: BTreeMap<Incarnation, PeerProgress>,
-    /// The peers that writers do not wait for, because they are unresponsive or flapping.
+    /// The peers that writers do not wait for, because they are unresponsive or their links keep
+    /// breaking.
     skipped: BTreeSet<Incarnation>,
     /// Peers in other sites, if the table is zonal (rule "Sites").
     remote: BTreeSet<Incarnation>,
     /// True while a linked peer may still follow another leader. A new peer keeps its leader until
     /// the two nodes have caught up with each other.
     has_merging_peers: bool,
-    /// The writes that some peer may get only by a sync, and so after this node's newer ops. It is
-    /// this node's `seen` when it last began to send ops to a peer, or resumed after dropping ops.
-    /// Empty once all peers have reported these writes.
+    /// The writes that some peer may have missed as ops. That peer gets them only by a sync, so
+    /// this node's newer ops may arrive first.
+    ///
+    /// The value is this node's `seen` when it last began to send ops to a peer, or resumed after
+    /// dropping ops. It is empty once all peers have reported these writes.
     gap: VersionVector,
 }
 
@@ -102,7 +106,7 @@ impl PeerSet {
         replica: &mut Replica<S>,
     ) -> bool {
         let Some(progress) = self.attached.get_mut(&peer) else {
-            // Keep the sequence number until this node attaches the peer too.
+            // This node does not send ops to the peer yet. Keep the sequence number until it does.
             self.not_yet_attached.entry(peer).or_default().on_attach(seq);
             return false;
         };
@@ -127,7 +131,8 @@ impl PeerSet {
         seen_seq
     }
 
-    /// Advances `seen` over the received ops of all links, as far as no gap precedes them.
+    /// Advances `seen` over the ops that have arrived on all links, except where an earlier op of
+    /// their origin is still missing.
     pub fn advance_seen_for_all<S: Store>(&mut self, replica: &mut Replica<S>) {
         for (peer, progress) in &mut self.attached {
             // A sync may have closed the gap before the received ops.
@@ -238,7 +243,7 @@ pub struct PeerProgress {
     relayed: BTreeMap<Incarnation, PeerProgress>,
 }
 
-/// The ops that have arrived on one link since the last gap: the sequence numbers `from..=to`.
+/// The latest unbroken run of ops that has arrived on one link: the sequence numbers `from..=to`.
 ///
 /// Invariant: `from <= to + 1`, and `ack <= to`.
 #[derive(Clone, Debug)]
@@ -359,8 +364,8 @@ impl PeerProgress {
         self.received.as_ref().is_some_and(|known| known.from <= seq && seq <= known.to)
     }
 
-    /// Returns `seen` extended by the received range, if no gap lies between them, and otherwise
-    /// `seen` itself.
+    /// Returns `seen` advanced over the ops that have arrived on this link, unless ops are missing
+    /// in between. For example, if the ops 9 to 12 have arrived, 8 becomes 12, but 5 stays 5.
     fn extend_seen(&mut self, seen: u64) -> u64 {
         match &mut self.received {
             // The range adjoins or overlaps `seen`, so no op is missing in between.
@@ -372,7 +377,8 @@ impl PeerProgress {
         }
     }
 
-    /// Returns true if no gap precedes the ops that arrived, so that no sync is needed.
+    /// Returns true if no op is missing before the latest ops that have arrived on this link, so
+    /// that no sync is needed.
     pub fn is_contiguous(&self) -> bool {
         self.received.as_ref().is_some_and(|received| received.is_contiguous)
     }

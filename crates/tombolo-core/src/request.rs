@@ -250,7 +250,8 @@ pub struct LeaderRole {
     pub remote_leaders: Vec<Incarnation>,
 }
 
-/// The source of the leader's ops, for a follower.
+/// Says from which peer a follower gets its leader's ops. Other nodes forward the ops if the
+/// follower reaches the leader only through them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Relay {
     /// The leader, which is the origin of the ops.

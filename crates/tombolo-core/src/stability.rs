@@ -22,7 +22,8 @@ use crate::store::Store;
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
 
-/// The reports of the other nodes of the cluster.
+/// Keeps what each other node has reported about its `seen`, and derives from that which writes are
+/// stable.
 #[derive(Default, Debug)]
 pub struct Stability {
     /// The other nodes. A dot is stable when each of them has reported it, in a report that this
@@ -46,7 +47,8 @@ struct NodeReports {
     /// `seen` is always a little behind, so if only the newest report were kept, none would ever
     /// count.
     waiting: VersionVector,
-    /// The time since which the oldest uncounted changes have been waiting.
+    /// The time since which the changes in `waiting` have been waiting for this node's `seen` to
+    /// cover them.
     waiting_since: Millis,
     /// The changes that were reported after `waiting`.
     later: VersionVector,
@@ -132,7 +134,7 @@ impl Stability {
         }
     }
 
-    /// The `seen` and the fingerprint that `node` reported last.
+    /// The `seen` that `node` reported last, with the checksum of its live values.
     pub fn reported(&self, node: Incarnation) -> Option<(VersionVector, u64)> {
         self.reports.get(&node).map(|reports| (reports.latest(), reports.fingerprint))
     }

@@ -244,7 +244,8 @@ struct Peer {
     /// of its name has superseded it.
     is_node: bool,
     has_left: bool,
-    /// The state that [`Liveness::update`] has last returned.
+    /// The state (up, down or left) that [`Liveness::update`] has last announced to the rest of the
+    /// node.
     reported: Option<NodeState>,
     /// The time at which `reported` last changed.
     since: Millis,
@@ -269,8 +270,9 @@ struct Peer {
     suspect_until: Millis,
     /// In the state `Unresponsive`: [`LinkSample::queue_overflows`] when that state began.
     overflows_before: u64,
-    /// The ops that were queued when the state `Unresponsive` ended, while this node measures how
-    /// fast they drain.
+    /// The ops that were still queued for the peer when it began to reply again. This is set while
+    /// this node measures how fast they are sent, in order to close the link if that takes too
+    /// long.
     backlog: Option<SkippedBacklog>,
     history: LinkHistory,
 }
@@ -320,7 +322,8 @@ impl Peer {
         self.suspect_until = now.plus(millis(duration));
     }
 
-    /// Applies the transitions between the states without a link.
+    /// Updates the state of a peer that has no link to this node. `has_path` is true if a chain of
+    /// links leads to the peer, directly or through other nodes.
     fn advance(&mut self, has_path: bool, timeouts: &LivenessTimeouts, now: Millis) {
         match self.state {
             PeerState::Connected | PeerState::Unresponsive => {
@@ -364,8 +367,8 @@ pub struct Liveness {
     timeouts: LivenessTimeouts,
     damping: FlapDamping,
     peers: BTreeMap<Incarnation, Peer>,
-    /// A tree of shortest paths. Maps each reachable peer to the process before it on its path,
-    /// which is `me` for a linked peer.
+    /// The shortest chains of links from this node to the others. Maps each reachable peer to the
+    /// process before it on its chain, which is `me` for a linked peer.
     previous_hops: BTreeMap<Incarnation, Incarnation>,
     /// True if `previous_hops` has changed since [`Liveness::take_paths_changed`].
     paths_changed: bool,
@@ -512,8 +515,9 @@ impl Liveness {
         self.advance(now)
     }
 
-    /// Sets `was_lost_with_majority` on the nodes that have just lost their paths, if there are at
-    /// least two of them, and at least as many as the nodes that remain.
+    /// Sets `was_lost_with_majority` on the nodes to which no chain of links leads any more since
+    /// this update, if there are at least two of them, and at least as many as the nodes that
+    /// remain.
     ///
     /// A firewall that resets connections, or a proxy that stops, looks like the end of all
     /// processes behind it. If that cuts A off from B and C, A must not conclude that it is the
@@ -546,7 +550,8 @@ impl Liveness {
         }
     }
 
-    /// Searches breadth-first from this node's links, through the `links` that the nodes report.
+    /// Finds the shortest chain of links to each node, and returns the previous hop of each. The
+    /// search is breadth-first, from this node's links through the `links` that the nodes gossip.
     ///
     /// The list of a dead node is stale, but it does no harm: the search only reads the lists of
     /// nodes that it has already reached.
@@ -593,8 +598,9 @@ impl Liveness {
         now: Millis,
         has_caught_up: impl Fn(Incarnation) -> bool,
     ) -> bool {
-        // Ignore the penalty time while this node and its peers with reliable links are not a
-        // majority. There are two reasons:
+        // A peer whose links kept breaking is normally skipped by writers for a *penalty* time.
+        // Ignore that time while this node and its peers with reliable links are not a majority.
+        // There are two reasons:
         //
         // - A write that waits for no peer is lost if this process is killed.
         // - A node offers itself to Sentinel clients as their master only with a majority, and
@@ -780,7 +786,8 @@ impl Liveness {
         })
     }
 
-    /// Returns true if a node is up without a link, so that its state may change soon.
+    /// Returns true if some node counts as up although this node has no link to it. That node may
+    /// soon link again or go down.
     pub(crate) fn is_unsettled(&self) -> bool {
         let is_up = |peer: &Peer| peer.reported == Some(NodeState::Up);
         self.peers.values().any(|peer| is_up(peer) && !peer.state.is_linked())
@@ -830,8 +837,8 @@ impl Liveness {
     }
 }
 
-/// A [`SkippedBacklog`] of up to this many bytes never closes a link, because setting up a new link
-/// would take as long as sending those bytes.
+/// Up to this many bytes of ops that were queued for an unresponsive peer ([`SkippedBacklog`])
+/// never close a link, because setting up a new link would take as long as sending those bytes.
 const HARMLESS_BACKLOG: u64 = 128 * 1024;
 
 /// The measurements of one link. All times are in milliseconds. The default value shows no fault.
@@ -857,7 +864,8 @@ pub struct LinkSample {
     pub data_bytes_sent: u64,
     /// Time since bytes last arrived on any connection of the link.
     pub silent_for: u64,
-    /// Age of the oldest heartbeat after which nothing has arrived, or 0.
+    /// Age of the oldest heartbeat (a regular ping) that this node has sent since bytes last
+    /// arrived from the peer, or 0.
     pub heartbeat_age: u64,
     /// Time since bytes last arrived on the data connection.
     pub data_silent_for: u64,
@@ -865,7 +873,8 @@ pub struct LinkSample {
     pub data_ping_age: u64,
     /// Time for which the data connection has had bytes to send, and could write none.
     pub data_blocked_for: u64,
-    /// True if one of the two nodes has recently said that a long step delays its replies.
+    /// True if one of the two nodes has recently said that it is busy with a long piece of work,
+    /// which delays its replies. A stalled data connection then does not close the link.
     pub is_busy: bool,
 }
 
@@ -978,7 +987,8 @@ impl fmt::Display for LinkFailure {
 pub(crate) struct FlapDamping {
     /// The shortest pause between two dials. The first penalty is 20 times as long.
     pub(crate) redial: u64,
-    /// The longest penalty. A link that lasts this long resets the count of breaks.
+    /// The longest time for which writers skip a peer whose links keep breaking. A link that lasts
+    /// this long resets the count of breaks.
     pub(crate) stable_after: u64,
 }
 

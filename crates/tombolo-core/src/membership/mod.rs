@@ -38,9 +38,9 @@ pub const LATEST_START: u64 = 253_402_300_800_000_000;
 /// The number of nodes that are accepted from gossip. Beyond it, only a direct link adds a node.
 const MAX_GOSSIPED_NODES: usize = 2_000;
 
-/// The maximum number of gossiped entries about a linked node that are put aside until its link is
-/// gone. There is one for each process of that name. So each further entry is about a restart that
-/// this node has not noticed yet, or is false.
+/// While a node is linked, what other nodes gossip about it is put aside until the link is gone.
+/// This is the maximum number of such entries for one node. There is one entry for each process of
+/// that name, so more than one means a restart that this node has not noticed yet, or false gossip.
 const MAX_DEFERRED_REPORTS: usize = 8;
 
 /// Of the nodes that have left or were forgotten, only this many are gossiped, the latest first. An
@@ -65,7 +65,7 @@ pub struct NodeInfo {
     /// down for long, or by an operator) or comes back. It is odd while the node is forgotten. When
     /// two entries disagree, the larger count wins.
     pub forgotten: u32,
-    /// Processes that the node was linked with, by its last report.
+    /// The processes that the node was linked with when it last described itself.
     pub linked_to: Vec<Incarnation>,
     /// Version of `linked_to`: the list with the highest one is the newest.
     pub links_version: u64,
@@ -138,8 +138,9 @@ impl MembershipList {
         self.others.values()
     }
 
-    /// Returns the latest processes that left cleanly before this node learned of them, and that
-    /// nobody has forgotten. They do not count for replication, but their nodes may start again.
+    /// Returns the processes that this node knows only from gossip that they have left cleanly.
+    /// Only the most recent are listed, and none that was explicitly forgotten. They do not count
+    /// for replication, but their nodes may start again.
     pub fn departed(&self) -> impl Iterator<Item = NodeEntry> {
         let departed = self.former.to_gossip().filter(|node| node.left && !node.is_forgotten());
         departed.map(NodeEntry::new)
@@ -247,8 +248,9 @@ impl MembershipList {
         self.learn(&report)
     }
 
-    /// Merges a process's report about itself, or another node's report about a process that is not
-    /// linked. Returns true if the report had new information.
+    /// Merges a gossiped entry into the list. The entry comes from the process that it describes,
+    /// or describes a process that is not linked with this node. Returns true if it had new
+    /// information.
     pub fn learn(&mut self, node: &NodeInfo) -> bool {
         let news = self.accepts_report_of(node) && self.learn_of(node);
         self.version += u64::from(news);
@@ -475,7 +477,8 @@ impl MembershipList {
 pub struct NodeEntry {
     /// The information about this entry's node that is gossiped.
     pub node: NodeInfo,
-    /// True while the entry's node has a link to this node, so that only its own reports count.
+    /// True while the entry's node has a link to this node. Meanwhile only what that node says
+    /// about itself is applied, and gossip from other nodes waits in `deferred`.
     linked: bool,
     /// Reports of other nodes that are deferred while this process is linked: that it has left, a
     /// newer list of its links, or newer processes of its name. Keyed by the start time of the
@@ -488,7 +491,7 @@ impl NodeEntry {
         NodeEntry { node, linked: false, deferred: BTreeMap::new() }
     }
 
-    /// Merges `news`, a report about the same process. Returns true if anything changed.
+    /// Merges `news`, a gossiped entry about the same process. Returns true if anything changed.
     fn update(&mut self, news: &NodeInfo) -> bool {
         let mut changed = false;
         if news.left && !self.node.left {
@@ -533,8 +536,9 @@ impl NodeEntry {
     }
 }
 
-/// The processes that have left or were forgotten, by name. They are remembered so that stale
-/// gossip cannot add them again.
+/// The processes that have left, or were *forgotten* (removed from the list after being down for
+/// long, or by an operator), by name. They are remembered so that stale gossip cannot add them
+/// again.
 #[derive(Default, Debug)]
 struct FormerNodes {
     nodes: BTreeMap<String, FormerNode>,
@@ -556,24 +560,25 @@ struct FormerNode {
 }
 
 impl FormerNodes {
-    /// Returns true if there is no former node.
+    /// Returns true if no node is known to have left or to have been forgotten.
     fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// Number of former nodes.
+    /// The number of nodes that have left or were forgotten.
     fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// The former nodes that were forgotten without leaving cleanly.
+    /// The processes that were removed from the membership list without leaving cleanly. They may
+    /// still be running behind a partition.
     fn forgotten(&self) -> impl Iterator<Item = Incarnation> {
         let forgotten = self.nodes.iter().filter(|(_, end)| !end.left);
         forgotten
             .map(|(name, end)| NodeId { name: name.clone(), started: end.started }.incarnation())
     }
 
-    /// The newest process of that name, if it is a former node.
+    /// The newest process called `name`, if that process has left or was forgotten.
     fn find(&self, name: &str) -> Option<NodeId> {
         let end = self.nodes.get(name)?;
         Some(NodeId { name: name.into(), started: end.started })
@@ -613,8 +618,8 @@ impl FormerNodes {
         self.order.insert(end.announced, name.into());
     }
 
-    /// Compares what a node reported about a former process with the entry here. Both must be about
-    /// the same process.
+    /// Compares `announced`, a gossiped entry, with this node's record that the same process has
+    /// left or was forgotten.
     fn check_report(&mut self, announced: &NodeInfo) -> ReportCheck {
         let Some(end) = self.nodes.get_mut(&announced.id.name) else {
             return ReportCheck::Returned;
@@ -657,7 +662,7 @@ impl FormerNodes {
         Some(returned)
     }
 
-    /// The most recent former nodes, as sent to other nodes.
+    /// The gossip entries of the nodes that have most recently left or been forgotten.
     fn to_gossip(&self) -> impl Iterator<Item = NodeInfo> + '_ {
         let newest = self.order.values().rev().take(MAX_ANNOUNCED_FORMER);
         newest.filter_map(|name| {
@@ -673,7 +678,7 @@ impl FormerNodes {
 /// or was forgotten.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ReportCheck {
-    /// The report confirms that the process is a former node.
+    /// The gossip agrees that the process has left or was forgotten.
     Confirmed,
     /// The reporting node has not learned yet that the process is gone. Or this node had not
     /// learned that the process was forgotten after it left.

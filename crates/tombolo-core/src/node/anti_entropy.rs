@@ -108,7 +108,7 @@ use core::mem;
 use core::ops::{Index, RangeInclusive};
 
 /// A sync response counts as small until it has sent this many bytes. A small response may continue
-/// even while the link's [`SyncWindow`] is full.
+/// even while flow control ([`SyncWindow`]) holds back the other responses on its link.
 const SMALL_RESPONSE_BYTES: usize = 8 * 1024;
 
 /// Besides records, a sync response carries the ids of the requests that leaders have executed.
@@ -125,14 +125,15 @@ pub(super) struct Replication {
     tables: BTreeMap<TableId, TableReplication>,
     /// The responses that are being sent.
     responding: BTreeSet<(Incarnation, TableId)>,
-    /// The responses that still count as small, each with the bytes that it has sent. They may
-    /// continue while the link's [`SyncWindow`] is full.
+    /// The sync responses that have sent only a few KiB so far, each with its number of bytes. They
+    /// may continue while flow control ([`SyncWindow`]) holds back the larger responses.
     ///
     /// Invariant: each is in `responding`, and has sent less than [`SMALL_RESPONSE_BYTES`].
     small_responses: BTreeMap<(Incarnation, TableId), usize>,
     /// For each peer, the order in which the responses to it get their steps.
     response_turns: BTreeMap<Incarnation, SyncTurns>,
-    /// The syncs whose response has arrived completely, and whose final phase is under way.
+    /// The syncs whose response has arrived completely, and which are now removing the dead
+    /// versions and advancing `seen`, in small steps.
     finishing: BTreeSet<(Incarnation, TableId)>,
     finish_turns: SyncTurns,
     /// The bytes that each running merge is expected to add to its table
@@ -154,8 +155,8 @@ pub(super) struct TableReplication {
     /// already open.
     met_open: BTreeSet<Incarnation>,
     admitted: BTreeMap<Incarnation, Admission>,
-    /// The peers whose first sync was cancelled as a duplicate. Each maps to the other peer whose
-    /// sync brings the same writes.
+    /// The peers whose first sync was cancelled, because a running sync with another peer brings
+    /// nearly the same writes. Each maps to that other peer.
     sources: BTreeMap<Incarnation, Incarnation>,
     initial_sync: InitialSync,
     reports: Reports,
@@ -374,7 +375,8 @@ impl Replication {
     }
 
     /// Abandons the sync with `peer`, and lets a later tick request it again. The sync must not be
-    /// dropped for good, because the peer's leader lease may count only after that sync.
+    /// dropped for good, because an election may be waiting for it: a node accepts a peer's leader
+    /// lease only after a sync with that peer.
     pub(super) fn postpone(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -442,9 +444,9 @@ impl Replication {
                 }
                 cx.effects.send(from, Message::Sync { table, session, body });
             }
-            // The request had only checksums for the origins that have ended, and some checksums
-            // differ on the peer. Request the sync again, and list the origins behind those
-            // checksums.
+            // To stay small, the request had left out the origins whose processes have ended, and
+            // had only a checksum for each group of them. Some checksums differ on the peer. So
+            // request the sync again, and list the origins of those groups.
             SyncBody::NeedOrigins { parts } => {
                 let request = cx.catalog.with(table, |table_state| {
                     table_state
@@ -529,8 +531,8 @@ impl Replication {
         }
     }
 
-    /// Adds a chunk to the bytes of a small response. At [`SMALL_RESPONSE_BYTES`], the response
-    /// stops counting as small.
+    /// Adds the size of `chunk` to the bytes that a sync response has sent. From
+    /// [`SMALL_RESPONSE_BYTES`] on, the response must obey the link's flow control.
     fn count_chunk(&mut self, response: (Incarnation, TableId), chunk: &Chunk) {
         let Some(sent) = self.small_responses.get_mut(&response) else { return };
         *sent += chunk.size();
@@ -622,7 +624,8 @@ impl Replication {
         self.has_restored || cx.join.has_joined() || self.is_past_initial_sync(cx, id)
     }
 
-    /// Returns true if a table from a snapshot is in its first sync, which may free memory.
+    /// Returns true if a table that was loaded from a snapshot is in its first sync. That sync may
+    /// free memory, by removing the records that were deleted since the snapshot.
     pub(super) fn is_restoring(&self, cx: &Context<impl TableHost>) -> bool {
         self.restored.iter().any(|id| self.is_in_initial_sync(cx, *id) && !cx.is_paused(*id))
     }
@@ -651,7 +654,8 @@ impl Replication {
         }
     }
 
-    /// Ends the reservations of the merges that have broken off.
+    /// Releases the memory that was reserved for merges which have broken off, so that the merges
+    /// of other tables can use it.
     fn release_abandoned(&mut self, cx: &Context<impl TableHost>) {
         self.reserved
             .retain(|(peer, id), _| cx.catalog.with(*id, |it| it.sync_activity(*peer).is_some()));
@@ -668,8 +672,9 @@ impl Replication {
         let admission = self[table].admission(from);
         let is_checked = self.has_content(cx, table) && admission != Some(Admission::Forced);
         let memory = is_checked.then(|| cx.catalog.host().memory()).flatten();
-        // If a size estimate has allowed this merge, ignore the memory that other tables have
-        // reserved. That decision has taken their reservations into account already.
+        // If this merge was already measured and allowed to go ahead, ignore the memory that the
+        // merges of other tables have reserved. That decision has taken their reservations into
+        // account.
         let available = memory.and_then(|memory| match admission {
             Some(_) => Some(memory),
             None => self.memory_for(cx, table),
@@ -692,12 +697,13 @@ impl Replication {
         }
     }
 
-    /// Lets a merge that does not fit into memory evict keys at once, from `chunk` on, if hardly
-    /// any record here can be dead on the peer.
+    /// Lets a merge that does not fit into memory evict keys at once, from `chunk` on. This is done
+    /// only if the peer can have deleted or overwritten hardly any of this node's records.
     ///
-    /// Normally the node would first read the entire response as a size estimate, and remove the
-    /// dead records. That would transfer the response twice, and free almost nothing. This applies
-    /// only to an open table that can evict.
+    /// Normally the node would first read the entire response just to measure it, remove the
+    /// records that are dead on the peer, and request the response again. Here that would transfer
+    /// the response twice, and free almost nothing. The shortcut applies only to an open table that
+    /// can evict.
     fn admit_without_estimate(
         &mut self,
         cx: &Context<impl TableHost>,
@@ -760,7 +766,8 @@ impl Replication {
         now: Millis,
         awake: &[TableId],
     ) {
-        // Most ticks find all tables asleep, and must not visit each peer then.
+        // On most ticks no table has pending work. Return early then, so that such a tick does not
+        // loop over the peers.
         if awake.is_empty() {
             return;
         }
@@ -904,8 +911,9 @@ impl TableReplication {
                     differs.remove(&peer);
                 }
                 let lag = table.behind(peer, now);
-                // A sync reduces the pending removals only if the peer is ahead. If an origin died
-                // before it sent its ops, no peer has those writes, and syncs would repeat in vain.
+                // Many pending removals (see above) are a reason for an early sync, but only if the
+                // peer has writes that this node lacks. If an origin died before it sent its ops,
+                // no peer has those writes, and syncs would repeat in vain.
                 let behind = lag >= sync_interval || has_many_pending && lag > 0;
                 // During its initial sync, a table syncs with one peer at a time.
                 let waits = is_first && (is_busy || !has_begun || !due.is_empty());
@@ -951,7 +959,8 @@ impl TableReplication {
         found
     }
 
-    /// Returns true if the first sync with `peer` has begun, and was cancelled as a duplicate.
+    /// Returns true if the first sync with `peer` was cancelled, because a sync with another peer
+    /// brings nearly the same writes.
     pub(super) fn has_cancelled(&self, peer: Incarnation) -> bool {
         self.sources.contains_key(&peer)
     }
@@ -1138,11 +1147,13 @@ fn may_arrive<S: Store>(
 pub(super) struct InitialSync {
     /// True once the initial sync has begun, or the table was restored from a snapshot.
     begun: bool,
-    /// The peers that are still sending their part of the keys.
+    /// An empty table fetches a different part of the keys from each peer, in parallel. These are
+    /// the peers that are still sending their part.
     parts: BTreeSet<Incarnation>,
     /// True if a sync was ever completed.
     synced: bool,
-    /// The peers whose copy was open when their current sync response began.
+    /// The peers whose replica was open when their current sync response began. Only such a
+    /// response is sure to have all of the table's records.
     open_at_begin: BTreeSet<Incarnation>,
     /// True if a sync has completed with a peer whose replica was open when its response began.
     synced_with_open: bool,
@@ -1172,7 +1183,8 @@ impl InitialSync {
         self.parts.remove(&peer);
     }
 
-    /// Sets the peers that the table does not wait for, and stops waiting for their parts.
+    /// Sets the unresponsive peers that the initial sync does not wait for. If such a peer was to
+    /// send a part of the keys, the ordinary sync at the end brings those keys instead.
     pub(super) fn skip(&mut self, peers: BTreeSet<Incarnation>) {
         self.parts.retain(|peer| !peers.contains(peer));
         self.skipped = peers;
@@ -1301,10 +1313,10 @@ impl Replication {
             return;
         }
         let mut sources = if open.is_empty() { closed } else { open };
-        // Fetching one part of the keys from each peer is not checked against the memory limit. The
-        // table fits on each peer, so it fits here too, unless other tables already use much
-        // memory. In that case, use an ordinary sync from a single peer, which is checked
-        // (rule "Memory for a sync").
+        // Normally each peer sends one part of the keys, and those parts are not checked against
+        // the memory limit. The table fits on each peer, so it fits here too, unless other tables
+        // already use much memory. In that case, use an ordinary sync from a single peer, which is
+        // checked (rule "Memory for a sync").
         let is_tight = |memory: MemoryUse| memory.used > memory.limit / 16;
         if sources.len() > 1
             && self.has_content(cx, id)
@@ -1336,8 +1348,9 @@ impl Replication {
     /// Returns the peers that could send the initial sync of the table `id`, in two lists: the
     /// peers whose replica is open, so that it already serves clients, and the other peers.
     ///
-    /// A list has only peers of this node's site. If the list would then be empty, it has the peers
-    /// of other sites instead, unless the table may open without waiting for other sites.
+    /// Each list prefers the peers of this node's site, and has those of other sites only if there
+    /// are none. A newly created zonal table never uses other sites, because it opens without
+    /// waiting for them.
     fn initial_sources(
         &self,
         cx: &Context<impl TableHost>,
@@ -1397,8 +1410,8 @@ fn awaits_neighbour(cx: &Context<impl TableHost>, now: Millis) -> bool {
         && near.any(|link| link.peer < cx.settings.id && is_responsive(link) && goes_first(link))
 }
 
-/// The number of groups of writes that a [`LagHistory`] keeps. With this number, a lag of an hour
-/// is accurate to about a fifth.
+/// [`LagHistory`] groups the writes by their time of arrival, and keeps at most this many groups.
+/// With 64 groups, a measured lag of an hour is accurate to about a fifth.
 const MAX_LAG_SAMPLES: usize = 64;
 
 /// What this node has reported to each peer about one table, so that later reports can carry only
@@ -1418,8 +1431,8 @@ struct Reports {
 struct SentReport {
     /// The last fingerprint sent.
     fingerprint: u64,
-    /// The components of `seen` that were sent in a sync response, and that the next report must
-    /// repeat, because the report may overtake the response.
+    /// The components of `seen` that were sent in a sync response. The next report repeats them,
+    /// because reports use another connection, and may arrive before the response.
     ///
     /// A peer counts a report for stability only once it has all writes in that report. Without
     /// these components, the peer would count the report too early.
@@ -1468,8 +1481,9 @@ impl Reports {
         if !cx.settings.site.is_empty() && !news.is_empty() {
             cx.catalog.with(table, |it| self.lag.note(it, now, news.clone()));
         }
-        // Send the offer before the report. A node that has reclaimed the records concludes from
-        // the report that none of them will come back, so it must know of the offer by then.
+        // Send `Offer`, which invites the peer to fetch the reclaimed records again, before the
+        // report. A peer that has reclaimed the records would conclude from the report alone that
+        // none of them will come back.
         for to in peers.filter(|_| has_kept) {
             cx.effects.send(to, Message::Sync { table, session: 0, body: SyncBody::Offer });
         }
@@ -1521,6 +1535,8 @@ impl Reports {
 }
 
 /// The writes of a table that are not stable, grouped by their time of arrival, the oldest first.
+/// This shows how far another node lags: by the age of the oldest group that its reports do not
+/// cover.
 #[derive(Default, Debug)]
 struct LagHistory(Vec<(Millis, VersionVector)>);
 
@@ -1578,8 +1594,8 @@ struct SyncTurns {
     /// The sync that had the most recent turn in the round robin. The next turn goes to the sync
     /// after it.
     last: Option<SyncId>,
-    /// True if the last step was one of the extra steps, which go to the first sync and alternate
-    /// with the steps of the round robin.
+    /// Every second step goes to the sync with the lowest id, so that at least one sync finishes
+    /// soon. This is true if the last step was of that kind, so that the round robin is next.
     has_served_first: bool,
 }
 

@@ -63,17 +63,19 @@ use core::mem;
 /// only if at most this many keys differ. A larger preview is too expensive.
 const MAX_KEYS_FOR_REPEATED_PREVIEW: u64 = 10_000;
 
-/// For each table, the linked peers with which its merge is blocked.
+/// For each table, the linked peers with which its merge is *blocked*. This node applies neither
+/// the ops nor the syncs of such a peer, because a decision between two sides of a partition is
+/// missing, or memory for the merge.
 #[derive(Default, Debug)]
 pub(super) struct BlockedMerges {
     blocked: BTreeMap<(TableId, Incarnation), BlockedPeer>,
-    /// For each table that has taken a side, the writes of that side which the table has committed
-    /// itself to having (see "Adopting a side" above). They are kept until every linked peer has
-    /// them.
+    /// The *adopted* writes of each table. If two sides of a partition must not merge yet, and this
+    /// node begins to sync with one of them, it adopts that side's writes: from then on it unblocks
+    /// only peers that have those writes too. They are kept until every linked peer has them.
     adopted: BTreeMap<TableId, VersionVector>,
-    /// The peers that count as being on this node's side whatever their writes, by table: the last
-    /// peer whose writes were adopted (see "Adopting a side" above), and the peers for which a
-    /// merge was decided since.
+    /// For each table, the peers from which a sync is accepted whatever writes they have. These are
+    /// the last peer whose side of a partition this node has taken, and the peers with which an
+    /// operator or the policy has since decided to merge.
     sources: BTreeSet<(TableId, Incarnation)>,
     /// True during a rehearsal: every table blocks its merges, so that operators can preview them.
     is_rehearsal: bool,
@@ -90,7 +92,8 @@ struct BlockedPeer {
     stage: BlockStage,
     /// The last preview of the merge, with its time.
     preview: Option<(Preview, Millis)>,
-    /// The size of the peer's side, once the peer has reported it.
+    /// The number of nodes on the peer's side of the partition, once the peer has reported it. The
+    /// policy `larger_side_wins` compares the two sides by it.
     side: Option<SideSize>,
     /// The size of this node's side, as last sent to the peer.
     last_sent_side: Option<SideSize>,
@@ -110,9 +113,11 @@ struct BlockedPeer {
 enum BlockStage {
     /// The two nodes have just linked, and may still turn out to be on the same side.
     Comparing,
-    /// The two nodes are on different sides.
+    /// The two nodes were on different sides of a partition, and wait for a decision. A merge that
+    /// waits for memory has this stage too.
     Diverged,
-    /// This side has won, and is overriding the writes of the other side.
+    /// An operator or the policy has chosen this node's side of the partition. This node is now
+    /// overriding the writes that only the other side made, so that they do not survive the merge.
     Overriding,
 }
 
@@ -128,7 +133,8 @@ enum PeerEnd {
     Waits,
 }
 
-/// The last size estimate of a merge that does not fit into memory.
+/// The memory that a merge needs, if this node has too little. It comes from the last *size
+/// estimate*, a sync that only measures the response and merges nothing.
 #[derive(Clone, Copy, Debug)]
 struct UnmetNeed {
     /// Bytes by which the table would grow.
@@ -166,8 +172,9 @@ impl BlockedPeer {
         self.stage != BlockStage::Comparing
     }
 
-    /// Returns true if a preview of the merge is due. Both sides keep writing, so previews are
-    /// repeated, unless so many keys differ that a preview is too expensive.
+    /// Returns true if it is time for a *preview*, a sync that only shows what the merge would
+    /// change. Both sides of the partition keep writing, so previews are repeated, unless so many
+    /// keys differ that a preview is too expensive.
     fn wants_preview(&self, now: Millis, sync_interval: u64) -> bool {
         self.preview.as_ref().is_none_or(|(preview, previewed_at)| {
             preview.keys() <= MAX_KEYS_FOR_REPEATED_PREVIEW
@@ -200,7 +207,7 @@ impl BlockedMerges {
         self.blocked.range(all).map(|((_, peer), blocked)| (*peer, blocked))
     }
 
-    /// The blocked peers of a table.
+    /// The linked peers with which the merge of a table is blocked.
     pub(super) fn peers(&self, id: TableId) -> impl Iterator<Item = Incarnation> + '_ {
         self.of(id).map(|(peer, _)| peer)
     }
@@ -218,7 +225,8 @@ impl BlockedMerges {
         self.get(peer, id).is_some()
     }
 
-    /// Returns true if `peer` is blocked, and is known to be on another side.
+    /// Returns true if the merge with `peer` is blocked, and not merely because the two nodes have
+    /// just linked and are still comparing their writes.
     pub(super) fn is_diverged(&self, peer: Incarnation, id: TableId) -> bool {
         self.get(peer, id).is_some_and(BlockedPeer::is_diverged)
     }
@@ -229,8 +237,8 @@ impl BlockedMerges {
     }
 
     /// Returns true if this node must not answer the sync requests of `peer`, because their merge
-    /// is blocked. Once this side has won and is overriding the peer's writes, the peer does get
-    /// the table's content.
+    /// is blocked. There is one exception: once this node's side of the partition was chosen to
+    /// replace the peer's, the peer does get the table's content.
     pub(super) fn withholds_content(&self, peer: Incarnation, id: TableId) -> bool {
         self.get(peer, id).is_some_and(|blocked| blocked.stage != BlockStage::Overriding)
     }
@@ -253,8 +261,8 @@ impl BlockedMerges {
         self.of(id).map(view).collect()
     }
 
-    /// Records that `peer` blocks the merge too. `side` is the size of its side, if the peer has
-    /// reported it.
+    /// Records that `peer` blocks the merge too. `side` has the number of nodes on the peer's side
+    /// of the partition, if the peer has reported it.
     pub(super) fn on_merge_blocked(
         &mut self,
         peer: Incarnation,
@@ -284,8 +292,8 @@ impl BlockedMerges {
         self.sources.retain(|(table, _)| *table != id);
     }
 
-    /// Returns true if a table has taken one side of a blocked merge, and has not yet received all
-    /// writes that it has *adopted* (committed itself to having) from that side.
+    /// Returns true if a table has begun to sync with one of two sides of a partition that must not
+    /// merge yet, and still lacks some writes of that side.
     pub(super) fn lacks_adopted(&self, cx: &Context<impl TableHost>, id: TableId) -> bool {
         let has = |writes| cx.catalog.with(id, |table| table.origins().covers_all(writes));
         !self.adopted.get(&id).is_none_or(has)
@@ -303,8 +311,9 @@ pub(super) struct MergeControl<'a, T> {
 
 /// Blocking and unblocking a peer.
 impl<T: TableHost> MergeControl<'_, T> {
-    /// Handles a linked peer that also has the table: starts replicating with the peer, or blocks
-    /// it.
+    /// Handles a linked peer that also has the table. Normally replication with the peer starts at
+    /// once. But if the table must not merge automatically, it is held back (*blocked*) until the
+    /// two nodes have compared their writes.
     pub(super) fn meet(&mut self, peer: Incarnation, id: TableId) {
         if self.blocks_merges(id) {
             self.block(peer, id);
@@ -342,15 +351,17 @@ impl<T: TableHost> MergeControl<'_, T> {
     }
 
     fn update_table(&self, id: TableId) {
-        // The table only needs to know whether the other side may still be chosen to replace its
-        // content. That cannot happen in a merge that is blocked for lack of memory.
+        // Tell the table whether a merge waits for a decision, because the other side of the
+        // partition may then still be chosen to replace the table's content. That cannot happen in
+        // a merge that only waits for memory.
         let is_merge_blocked =
             self.blocked_merges.of(id).any(|(_, blocked)| blocked.shortfall().is_none());
         self.cx.catalog.with(id, |table| table.set_merge_blocked(is_merge_blocked));
     }
 
-    /// Unblocks a peer on this node's initiative. This node thereby takes the peer's side, so it
-    /// adopts the peer's writes (see "Adopting a side" above).
+    /// Starts replicating with a blocked peer on this node's initiative. This node thereby takes
+    /// the peer's side of the partition: from now on it unblocks only peers that have that peer's
+    /// writes too (see "Adopting a side" above).
     fn release(&mut self, peer: Incarnation, id: TableId) {
         self.adopt(peer, id, &self.reported(peer, id).unwrap_or_default());
         self.unblock(peer, id);
@@ -362,10 +373,10 @@ impl<T: TableHost> MergeControl<'_, T> {
         // A preview may be under way, and a table has only one sync with a peer at a time.
         self.cx.catalog.with(id, |table| table.abandon(peer));
         for ((table, _), other) in &mut self.blocked_merges.blocked {
-            // A peer that comes from another side must not count for the size of this side in the
-            // merges that stay blocked. Once one node of another side has merged, the other nodes
-            // of that side may be unblocked while they are still being compared. So record those in
-            // `newcomers` too.
+            // Suppose that the sides {A} and {B, C} are merging, while A's merge with D stays
+            // blocked. B and C must not count for the size of A's side against D, so record them in
+            // `newcomers`. Once B has merged, C may be unblocked before it is known to be from
+            // another side. So after the first newcomer, record every unblocked peer.
             if *table == id && (blocked.is_diverged() || !other.newcomers.is_empty()) {
                 other.newcomers.insert(peer);
             }
@@ -417,8 +428,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Handles a blocked peer that has unblocked the merge at its end, after a decision or after
-    /// comparing the two nodes' writes. Normally this node then unblocks the peer too.
+    /// Handles a peer that wants to replicate the table, while this node still blocks their merge.
+    /// The peer has got a decision, or has found by comparing writes that none is needed. Normally
+    /// this node then unblocks the peer too.
     ///
     /// But while this node copies the table from one side in its initial sync, it lets peers wait
     /// that may bring other records. Otherwise it would get the writes of two sides, and merge them
@@ -432,8 +444,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         if self.blocked_merges.lacks_memory(from, id) {
             self.unblock(from, id);
         } else if is_rehearsed && !self.has_initial_writes(from, id) {
-            // Only a rehearsal on this node blocks the merge. The peer knows nothing of the
-            // rehearsal, so tell it to block the merge too.
+            // The table would merge automatically, but an operator has told this node to block all
+            // merges in order to preview them (a *rehearsal*). The peer does not know that, so tell
+            // it to block the merge too.
             self.send_blocked(from, id, true);
             self.blocked_merges.set_peer_end(from, id, PeerEnd::Notified);
         } else if !self.is_in_initial_sync(id)
@@ -499,15 +512,17 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.compare(from, id);
     }
 
-    /// Unblocks `peer` if this node is merely behind it. That is the case if the peer has all
-    /// writes that this copy had when the merge was blocked, and all that this copy has adopted
-    /// from a side (see "Adopting a side" above).
+    /// Starts replicating with the blocked `peer` if this node is merely behind it, so that no
+    /// decision is needed. That is the case if the peer has all writes that this replica had when
+    /// the merge was blocked. If this node has taken a side of a partition, the peer must have that
+    /// side's writes too (see "Adopting a side" above).
     ///
     /// The node that is behind unblocks first, because only that node knows which side it takes. A
     /// table in its initial sync unblocks nobody, because it could get the writes of two sides.
     fn compare(&mut self, peer: Incarnation, id: TableId) {
-        // Two nodes that have not joined belong to no side. If they unblocked each other, each
-        // would count as being in its initial sync, and would keep blocking the nodes that have the
+        // Two nodes that have not joined a cluster belong to no side of a partition. If they
+        // unblocked each other, each would begin an initial sync from the other. A table in its
+        // initial sync unblocks nobody, so both would keep blocking the nodes that have the
         // records.
         if !self.cx.may_sync_from(peer) || self.is_in_initial_sync(id) {
             return;
@@ -555,8 +570,9 @@ impl<T: TableHost> MergeControl<'_, T> {
                 blocked.stage = BlockStage::Diverged;
                 self.cx.effects.notify(Notice::MergeBlocked { table: id, peer });
             }
-            // Wait if this node has just taken a side, and has not received all its writes. A
-            // preview would miss the conflicts with those writes.
+            // Wait if this node has just begun to sync with one side of the partition, and still
+            // lacks some of that side's writes. A preview of the merge with `peer` would miss the
+            // conflicts with those writes.
             if self.blocked_merges.withholds_content(peer, id) && self.is_changing_sides(id) {
                 continue;
             }
@@ -583,8 +599,8 @@ impl<T: TableHost> MergeControl<'_, T> {
                 || !self.has_reported_writes(peer, id))
     }
 
-    /// Returns the size of this node's side for the table, to be compared with the side of the peer
-    /// `other`.
+    /// Returns the number of nodes on this node's side of the partition, and their lowest name. The
+    /// policy `larger_side_wins` compares that with the side of the peer `other`.
     fn side(&self, other: Incarnation, id: TableId) -> SideSize {
         let blocked = self.blocked_merges.get(other, id);
         let counts =
@@ -615,8 +631,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Requests a preview when one is due, and repeats a preview or override whose response has
-    /// stalled.
+    /// Runs the sync that a blocked merge currently needs, and repeats it if its response has
+    /// stalled. Before a decision, that is a *preview*, which shows what the merge would change.
+    /// After this node's side has won, it is the sync that finds the peer's writes to override.
     fn refresh_preview(&mut self, peer: Incarnation, id: TableId) {
         let Some(blocked) = self.blocked_merges.get(peer, id) else { return };
         let goal = match blocked.stage {
@@ -680,8 +697,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Makes this side win. The peer gets all writes that are made here from now on. Before any of
-    /// the peer's data is applied, the writes that only its side made are found and overridden.
+    /// Makes this node's side of the partition win against the side of `peer`. The peer gets all
+    /// writes that are made here from now on. Before any of the peer's data is applied, the writes
+    /// that only its side made are found and overridden.
     fn begin_override(&mut self, peer: Incarnation, id: TableId) {
         // Start sending ops only once. A second `Effect::Attach` would make the table count ops as
         // acknowledged that the peer has never acknowledged.
@@ -696,13 +714,15 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.cx.start_sync(self.now, peer, id, SyncGoal::Override);
     }
 
-    /// Merges a table with all its blocked peers.
+    /// Carries out an operator's approval: merges the table with every peer with which its merge
+    /// was blocked.
     pub(super) fn approve(&mut self, name: &str) -> Result<(), AdminError> {
         self.blocked_peers_of(name)?.into_iter().for_each(|(peer, id)| self.merge(peer, id));
         Ok(())
     }
 
-    /// Makes this side's content replace that of all blocked peers of the table.
+    /// Carries out an operator's choice of this node's side of a partition. Its content replaces
+    /// that of every peer whose merge of the table waits for a decision.
     pub(super) fn choose(&mut self, name: &str) -> Result<(), AdminError> {
         let mut blocked = self.blocked_peers_of(name)?;
         blocked.retain(|(peer, id)| !self.blocked_merges.lacks_memory(*peer, *id));
@@ -836,7 +856,8 @@ impl<T: TableHost> MergeControl<'_, T> {
 /// The size of a side: the number of its nodes, and their lowest name, which breaks ties.
 type SideSize = (u32, String);
 
-/// Adopting the writes of one side, and refusing rivals.
+/// Keeping this node from connecting two sides of a partition that must not merge yet. The node
+/// commits itself to one side, and accepts no sync from the other (see "Adopting a side" above).
 impl<T: TableHost> MergeControl<'_, T> {
     /// Takes the side of `peer`: *adopts* those of its `writes` that this copy lacks. From now on,
     /// this node unblocks only peers that have these writes too.
@@ -863,8 +884,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Adopts (commits this copy to having) those `writes` of `peer` whose origins do not replicate
-    /// the table with this node.
+    /// Takes the side of `peer` in a partition, if its `writes` include some from nodes that do not
+    /// replicate the table with this node. This node *adopts* those writes: from now on, it
+    /// unblocks only peers that have them too.
     ///
     /// Each origin is adopted only once. Otherwise the adopted writes would grow while clients keep
     /// writing, and a peer that merely lags would never have all of them.
@@ -875,9 +897,12 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.adopt(peer, id, &news);
     }
 
-    /// Follows the side that this node's own peers have taken. If they report writes whose origins
-    /// do not replicate the table with this node, adopts those writes before any sync has brought
-    /// them.
+    /// Takes the same side of a partition as the peers that already replicate the table with this
+    /// node.
+    ///
+    /// For example, this node replicates with C, and C reports writes of A, which does not
+    /// replicate with this node. This node adopts A's writes before any sync has brought them, and
+    /// so will unblock only peers that have them too.
     fn adopt_from_side(&mut self, id: TableId) {
         for peer in self.replication[id].peers().collect::<Vec<_>>() {
             if let Some(seen) = self.reported(peer, id).filter(|_| !self.is_rival(peer, id)) {
@@ -886,14 +911,15 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
     }
 
-    /// Returns true if `writes` include all writes that this copy has adopted, which means
-    /// committed itself to having when it took a side.
+    /// Returns true if `writes` include the writes of the side of a partition that this node has
+    /// taken (its *adopted* writes), or if the node has taken no side.
     fn includes_adopted(&self, id: TableId, writes: &VersionVector) -> bool {
         self.blocked_merges.adopted.get(&id).is_none_or(|adopted| writes.includes(adopted))
     }
 
-    /// Returns true if the table has taken a side, but has not received all writes that it has
-    /// adopted from that side. Until then, it cannot preview or decide a merge for the side.
+    /// Returns true if the table has begun to sync with one side of a partition, and still lacks
+    /// some writes of that side. Until it has them, it cannot preview or decide the merge with
+    /// another side.
     ///
     /// For an open table, this is true only while a peer has some of the missing writes.
     fn is_changing_sides(&self, id: TableId) -> bool {
@@ -908,8 +934,9 @@ impl<T: TableHost> MergeControl<'_, T> {
             && (!self.cx.catalog[id].writable || is_coming())
     }
 
-    /// Returns those `writes` that this copy has neither applied nor adopted, and whose origins do
-    /// not replicate the table with this node.
+    /// Returns those `writes` that may come from another side of a partition. This node has not
+    /// applied them, does not expect them from the side that it has taken, and does not replicate
+    /// the table with their origins.
     fn foreign(&self, id: TableId, writes: &VersionVector) -> VersionVector {
         let adopted =
             |origin| self.blocked_merges.adopted.get(&id).map_or(0, |it| it.seq_of(origin));
@@ -919,9 +946,11 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.unseen(id, writes).iter().filter(is_foreign).collect()
     }
 
-    /// Returns true if `peer`, whose copy has `writes`, is a *rival*: it has taken another side
-    /// than this node. Such a peer lacks writes that this node has adopted, and has writes of other
-    /// origins that this node must not get.
+    /// Returns true if `peer`, whose replica has `writes`, is a *rival*: it has taken another side
+    /// of a partition than this node.
+    ///
+    /// For example, the merge of A and B is blocked, and this node has taken A's side. A peer that
+    /// has B's writes, but lacks A's, is a rival.
     fn is_rival_with(&self, peer: Incarnation, id: TableId, writes: &VersionVector) -> bool {
         !self.blocked_merges.sources.contains(&(id, peer))
             && !self.includes_adopted(id, writes)
@@ -939,9 +968,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         self.blocks_merges(id) && self.blocked_merges.adopted.contains_key(&id)
     }
 
-    /// Checks that a sync response of `peer` does not bring the writes of an opposing side, and
-    /// abandons the sync if it does. Otherwise this node takes the peer's side: it adopts the
-    /// response's writes whose origins do not replicate the table with this node.
+    /// Abandons the sync with `peer` if its response would bring the writes of another side of a
+    /// partition than the one that this node has taken. That would merge the two sides without a
+    /// decision. Otherwise this node takes the peer's side (see "Adopting a side" above).
     ///
     /// `high_water_mark` has the writes that the response may include beyond those that the peer
     /// has reported.
@@ -998,9 +1027,9 @@ impl<T: TableHost> MergeControl<'_, T> {
     }
 
     /// Returns true if a table that is not open yet cannot complete its initial sync. It has lost
-    /// the peer that it was copying from, and no blocked peer has all writes that the table already
-    /// has or has adopted. A node without a link might still continue the sync: see
-    /// `has_all_reports`.
+    /// the peer that it was copying from. And no blocked peer can take over, because each lacks
+    /// writes that the table already has, or expects from the lost peer's side. A node without a
+    /// link might still continue the sync: see `has_all_reports`.
     fn is_stranded(&self, id: TableId) -> bool {
         let fits = |peer| {
             let seen = self.reported(peer, id).unwrap_or_default();
@@ -1040,8 +1069,9 @@ impl<T: TableHost> MergeControl<'_, T> {
         mark.iter().map(|(origin, seq)| (origin, seq.min(available.seq_of(origin)))).collect()
     }
 
-    /// Ends this node's commitment to a side as far as it is no longer useful. Forgets the adopted
-    /// writes that will never arrive, and all adopted writes once every linked peer has them.
+    /// Shrinks the table's *adopted* writes, which a peer must have to count as being on this
+    /// node's side of a partition. Removes the writes that will never arrive. Removes all of them
+    /// once this node and every linked peer have them.
     fn trim_adopted(&mut self, id: TableId) {
         let Some(adopted) = self.blocked_merges.adopted.get(&id) else { return };
         let sources = || self.replication[id].peers();

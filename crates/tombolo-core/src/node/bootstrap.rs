@@ -69,18 +69,20 @@ pub(super) struct JoinProgress {
     /// True once every known address was tried, or the startup timeout has passed. Initial syncs
     /// wait for this.
     started: bool,
-    /// True once the node has every table of its cluster, or has bootstrapped the cluster.
+    /// True once the node has every table of its cluster, or has started a new cluster.
     joined: bool,
     /// True if peers refuse this process because its name is in use. The process must then accept
     /// no writes, because they would be lost when it stops.
     name_taken: bool,
-    /// The table that last kept the node from joining.
+    /// The table whose unfinished initial sync kept the node from joining at the last check. The
+    /// next check begins there.
     lacking: TableId,
     /// The join state that was last sent to each linked peer.
     last_sent: BTreeMap<Incarnation, JoinState>,
-    /// The nodes that an operator has told this node to forget before it joined. Each lowers by one
-    /// the number of nodes that a bootstrap waits for. Nodes that are forgotten after a timeout are
-    /// not listed, because they may be running behind a partition.
+    /// The nodes that an operator has removed from the cluster before this node joined. Each lowers
+    /// by one the number of nodes that must be linked to start a new cluster
+    /// (`BootstrapRule::expect`). Nodes that were removed after a timeout are not listed, because
+    /// they may be running behind a partition.
     not_expected: BTreeSet<String>,
     /// True if a zonal table was restored from a snapshot.
     has_zonal_snapshot: bool,
@@ -142,12 +144,14 @@ impl JoinProgress {
         starts
     }
 
-    /// Returns true if the node has not joined, and may do so.
+    /// Returns true if the node has not joined a cluster yet, and is allowed to join: no peer
+    /// refuses it because its name is in use.
     pub(super) fn is_pending(&self) -> bool {
         !self.joined && !self.name_taken
     }
 
-    /// Makes the bootstrap wait for one node less, as long as the node `name` is not linked.
+    /// Lowers by one the number of nodes that must be linked to start a new cluster, for as long as
+    /// the node `name` is not linked.
     pub(super) fn stop_expecting(&mut self, name: &str) {
         if self.is_pending() {
             self.not_expected.insert(name.into());
@@ -194,13 +198,14 @@ impl JoinProgress {
 
     /// Records that a linked peer has joined, so the cluster is reachable. If that link breaks
     /// during the initial sync, the node waits for the entire bootstrap timeout again before it
-    /// restarts its site from snapshots.
+    /// gives up on the cluster, and serves its site from its snapshots.
     pub(super) fn on_cluster_reached(&mut self, now: Millis) {
         self.cluster_reached = Some(now);
     }
 
-    /// Returns how long this node must be cut off from its cluster before it may restart its site
-    /// from snapshots (see the module overview). `None` if the node cannot restart its site.
+    /// Returns how long this node must be cut off from its cluster before it may *restart its
+    /// site*: open its tables with only the data of its snapshots. `None` if the node may not do
+    /// that, for example because it has no snapshot of a zonal table.
     pub(super) fn site_restart_timeout(&self, settings: &Settings, dials: &Dials) -> Option<u64> {
         let may_restart_site = self.has_zonal_snapshot && !settings.site.is_empty();
         settings
@@ -228,7 +233,8 @@ impl JoinProgress {
             && links.iter().all(|(_, link)| link.join == Some(JoinState::Searching))
     }
 
-    /// Lists the reasons against bootstrapping a cluster, for a node without a joined peer.
+    /// Lists the reasons why this node must not start a new cluster yet. This is for a node that is
+    /// not linked with any running cluster.
     pub(super) fn obstacles(
         &self,
         now: Millis,
@@ -304,7 +310,8 @@ struct AddressState {
     owner: Option<NodeId>,
     /// True if `owner` advertises this address, and has not left.
     advertised: bool,
-    /// True if `owner` was forgotten, because it was down for long or an operator said so.
+    /// True if `owner` was removed from the membership list, because it was down for long or an
+    /// operator said so.
     forgotten: bool,
     linked: bool,
     /// The fixed pause between dials that replaces the backoff, because the link to this address
@@ -348,8 +355,8 @@ impl AddressState {
         self.discovered || self.advertised
     }
 
-    /// True if the node at this address was forgotten, and discovery does not list the address
-    /// either.
+    /// True if the node at this address was removed from the membership list, and discovery does
+    /// not list the address either.
     fn is_abandoned(&self) -> bool {
         self.forgotten && !self.discovered
     }
@@ -455,7 +462,8 @@ impl Dials {
         }
     }
 
-    /// Records that a node was forgotten, so that its address is dialled less often.
+    /// Records that a node was removed from the membership list, so that its address is dialled
+    /// less often.
     pub(super) fn forget(&mut self, gone: &NodeId) {
         let dials = self.addresses.values_mut();
         for dial in dials.filter(|dial| dial.owner.as_ref() == Some(gone)) {
@@ -491,8 +499,8 @@ impl Dials {
             dial.linked = false;
             dial.reconnect = self.reconnect;
             dial.next = now.plus(dial.reconnect.unwrap_or(dial.pause));
-            // A process was at this address until now, so the waiting times of `BootstrapRule`
-            // start again.
+            // A process was at this address until now. So restart the timeouts after which the
+            // address counts as empty, and no longer keeps this node from starting a new cluster.
             dial.process_found_at = now;
             dial.other_found_at = now;
         }
@@ -560,7 +568,8 @@ impl Dials {
         self.complete
     }
 
-    /// True once every discovery back-end has replied and every address was tried.
+    /// True once every source of addresses, such as DNS, has replied, and every address was
+    /// dialled.
     fn all_tried(&self) -> bool {
         self.complete && self.addresses.values().all(|dial| dial.met.is_some())
     }

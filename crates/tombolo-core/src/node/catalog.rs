@@ -51,7 +51,8 @@ pub(super) struct CatalogEntry {
     pub(super) config: TableConfig,
     pub(super) history: ConfigHistory,
     pub(super) created: Millis,
-    /// True if the table was created after this node had joined.
+    /// True if the table was created after this node had joined its cluster. The initial sync of
+    /// such a table does not make the node unready.
     pub(super) is_late: bool,
     pub(super) writable: bool,
     /// The linked peers whose config is incompatible: neither config can be altered into the other.
@@ -101,7 +102,7 @@ pub(super) struct Catalog<T> {
     tables: BTreeMap<TableId, CatalogEntry>,
     /// The number of drops of each name that was ever dropped.
     dropped: BTreeMap<String, u32>,
-    /// The other nodes that stability waits for, as last passed to the tables.
+    /// The other nodes that a write must reach to become stable, as last passed to the tables.
     awaited: BTreeSet<Incarnation>,
     roster: Arc<Roster>,
 }
@@ -252,7 +253,8 @@ impl<T: TableHost> Catalog<T> {
         };
     }
 
-    /// Passes to all tables the nodes that stability waits for. Returns true if they have changed.
+    /// Tells all tables which other nodes a write must reach to become stable. Returns true if they
+    /// have changed.
     pub(super) fn set_nodes(&mut self, awaited: &BTreeSet<Incarnation>) -> bool {
         // While many nodes link, most gossip only changes their lists of links, which no table
         // depends on.
@@ -393,8 +395,9 @@ impl StrictNames {
         new
     }
 
-    /// Keeps a peer's config until the strict names change, because the peer sends its config only
-    /// once on a link.
+    /// Stores the config of a peer's ordinary table whose name belongs to a strict table here. The
+    /// config is needed if the strict table is dropped later, because the peer sends it only once
+    /// on a link.
     pub(super) fn postpone(
         &mut self,
         peer: Incarnation,

@@ -28,7 +28,8 @@ const IDLE_PROBES_PER_INTERVAL: u64 = 4;
 /// A node with at most this many peers probes all of them in every interval, even when it is idle.
 const MAX_PEERS_PROBED_ALL: usize = 2 * IDLE_PROBES_PER_INTERVAL as usize;
 
-/// The state of the clock probes to one peer.
+/// The state of the *probes* to one peer. A probe is a request for the peer's wall clock, and also
+/// serves as the heartbeat of the link.
 #[derive(Clone, Copy, Debug)]
 struct ClockProbe {
     sent: Millis,
@@ -36,7 +37,8 @@ struct ClockProbe {
     unanswered: Option<Millis>,
 }
 
-/// The cluster time, the probes that measure it, and the clocks that were reported as wrong.
+/// Measures the wall clocks of the peers, derives from them the *cluster time* on which most clocks
+/// agree, and reports the clocks that are wrong.
 #[derive(Debug)]
 pub(super) struct ClockMonitor {
     me: NodeId,
@@ -139,7 +141,8 @@ impl ClockMonitor {
         }
     }
 
-    /// Returns the peers to probe now.
+    /// Returns the peers to ask for their wall clock now: normally all that were not asked for an
+    /// interval, but only one at a time if this node is idle and has many peers.
     fn take_due_probes(&mut self, now: Millis, is_at_rest: bool) -> Vec<Incarnation> {
         let due = self.probes.iter().filter(|(_, probe)| now.since(probe.sent) >= self.interval);
         if !(is_at_rest && self.trusts_many_peers(now)) {
@@ -187,7 +190,8 @@ impl ClockMonitor {
         // Reply with the wall clock, and not the cluster time. Otherwise the nodes would confirm
         // each other's errors.
         effects.send(from, Message::ClockReply { sent_at, wall: self.time.wall(now) });
-        // Send this node's own probe with the reply, so that three packets measure both directions.
+        // If this node's own clock request is due soon, send it with the reply. Both nodes then
+        // measure each other's clock with three packets instead of four.
         if 2 * now.since(self.probe(from).sent) >= self.interval {
             self.send_probe(now, from, effects);
         }

@@ -104,7 +104,7 @@ impl<T: TableHost> Context<T> {
         self.active_tables.wake_all(self.catalog.ids());
     }
 
-    /// Wakes the tables that were written since the last call.
+    /// Makes ticks visit the tables that were written since the last call.
     pub(super) fn wake_dirty(&mut self) {
         self.catalog.take_dirty().into_iter().for_each(|id| self.wake(id));
     }
@@ -129,8 +129,8 @@ impl<T: TableHost> Context<T> {
         self.clocks.linked(now, to, &mut self.effects);
     }
 
-    /// Removes a link, which the peer has `closed` or this node has dropped. Returns false if there
-    /// was none.
+    /// Removes the link to `peer`. `closed` is true if the peer closed the link, and false if this
+    /// node did. Returns false if there was no link.
     pub(super) fn unlink(&mut self, now: Millis, peer: &NodeId, closed: bool) -> bool {
         let was_up = self.links.remove(now, peer.incarnation());
         if was_up {
@@ -162,7 +162,8 @@ impl<T: TableHost> Context<T> {
         }
     }
 
-    /// Forgets the node `name` in the entire cluster, unless it is up.
+    /// Removes the node `name` from the membership list, unless the node is up. Gossip spreads the
+    /// removal to the entire cluster.
     pub(super) fn forget_node(&mut self, name: &str) -> Result<(), AdminError> {
         self.nodes.forget(name, |node| self.liveness.report(node).state == NodeState::Up)
     }
@@ -188,7 +189,7 @@ impl<T: TableHost> Context<T> {
         });
     }
 
-    /// Creates a table, and declares it to every peer. Returns its id.
+    /// Creates a table, and sends its name and config to every peer. Returns its id.
     pub(super) fn add_table(
         &mut self,
         now: Millis,
@@ -251,7 +252,8 @@ impl<T: TableHost> Context<T> {
 
 /// The result of comparing this node's config of a table with that of a peer.
 pub(super) enum Agreement {
-    /// The winning config was adopted here, or will be adopted by the peer.
+    /// The configs are equal, or the losing config can be altered into the winning one. This node
+    /// has already switched if its config lost. Otherwise the peer will switch.
     Reached,
     /// The peer's config wins, and this node's config cannot be altered into it. The table must be
     /// removed and created again. That loses nothing, because the table has never opened here.
@@ -285,7 +287,8 @@ pub(super) fn agree(
         }
         return if fits { Agreement::Reached } else { Agreement::Mismatch };
     }
-    // The table was in use here, and its records do not fit the peer's config.
+    // The table has already opened under this node's config, so it may have records that do not fit
+    // the peer's config.
     if !fits && entry.history.is_settled() {
         return Agreement::Mismatch;
     }
@@ -336,7 +339,7 @@ impl ActiveTables {
         self.concerned.insert(id);
     }
 
-    /// Wakes all tables.
+    /// Makes ticks visit `all` tables, and marks each as touched by the current event.
     pub(super) fn wake_all(&mut self, all: impl Iterator<Item = TableId>) {
         self.awake = all.collect();
         self.concerned.clone_from(&self.awake);
@@ -351,7 +354,8 @@ impl ActiveTables {
         &self.awake
     }
 
-    /// Returns the awake tables that this tick visits. If there are too many, they take turns.
+    /// Returns the tables that this tick visits: those that may have pending work. If there are
+    /// more than [`MAX_TABLES_PER_TICK`], they take turns.
     pub(super) fn tables_for_tick(&mut self) -> Vec<TableId> {
         let first = TableId(if self.awake.len() > MAX_TABLES_PER_TICK { self.turn } else { 0 });
         let in_turn = self.awake.range(first..).chain(self.awake.range(..first));

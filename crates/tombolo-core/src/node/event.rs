@@ -70,7 +70,8 @@ pub enum Event {
         /// Length of the pause, in milliseconds.
         paused: u64,
     },
-    /// A table received ops after a gap in their sequence numbers.
+    /// A table has received an op while earlier ops of the same origin are missing, for example A.9
+    /// after A.5. A sync must bring the missing ops.
     Gap {
         /// The origin of the ops.
         from: Incarnation,
@@ -98,12 +99,13 @@ pub enum Event {
     Resumed {
         /// The peer.
         peer: Incarnation,
-        /// The table, whose requests may have been dropped too.
+        /// The table. Its requests to the leader share the queue with its ops, and may have been
+        /// dropped too.
         table: TableId,
     },
-    /// The driver has finished an [`Effect::Serve`] whose reply goes to this node. So this node, as
-    /// the leader, has executed or refused one of its own requests, or a request that reached it
-    /// through other nodes.
+    /// This node, as the leader, has executed or refused a request ([`Effect::Serve`]), and the
+    /// node machine must deliver the reply. The request was this node's own, or was relayed by
+    /// other nodes. If a request came directly from a peer, the driver sends the reply itself.
     Replied {
         /// The table.
         table: TableId,
@@ -120,15 +122,15 @@ pub enum Event {
         /// True if the name is in use.
         taken: bool,
     },
-    /// Another node refused to link because its time differs from this node's.
+    /// Another node refused to link, because the clocks of the two nodes differ too much.
     TimeRefused {
         /// The address of the other process.
         address: String,
         /// Milliseconds by which the other node's time is ahead.
         ahead: i64,
-        /// The [offset](crate::ClusterClock::ahead) of this node's cluster time from its monotonic
-        /// clock when the attempt to link began. If the offset has changed since, `ahead` is
-        /// outdated.
+        /// The correction that this node applied to its monotonic clock when the attempt to link
+        /// began ([`ClusterClock::ahead`](crate::ClusterClock::ahead)). If the node has corrected
+        /// its time again since, `ahead` is outdated.
         offset: i64,
     },
     /// A timer tick. The driver sends one every [`TICK`](crate::TICK), and less often while the
@@ -271,8 +273,9 @@ pub enum Effect {
     Serve {
         /// The table.
         table: TableId,
-        /// The process to reply to. That is the requester, unless the request came through other
-        /// nodes. Then it is this node, whose state machine sends the reply back the same way.
+        /// The process to reply to, which is normally the requester. If other nodes have relayed
+        /// the request, it is this node: the node machine then gets the reply, and sends it back
+        /// along the same path.
         to: Incarnation,
         /// The atomic request to execute.
         request: Request,
@@ -327,14 +330,15 @@ impl Effects {
 /// A notice for the operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Notice {
-    /// The node has joined the cluster, and its tables open.
+    /// The node has become a full member of a cluster, and its tables open.
     Joined {
-        /// True if the node has bootstrapped the cluster, because it found none.
+        /// True if the node found no cluster, and has started a new one. False if it has copied the
+        /// tables of a running cluster.
         bootstrapped: bool,
     },
-    /// The node has joined by restarting its site from snapshots, and its tables open. It has
-    /// reached no running node of its cluster for the bootstrap timeout (30 s by default). This
-    /// lets a site serve its zonal tables even if it restarts during a network partition.
+    /// The node has reached no running node of its cluster for the bootstrap timeout (30 s by
+    /// default), and now opens its tables with the data of its snapshots. This lets a site serve
+    /// its zonal tables even if it restarts during a network partition.
     SiteRestarted,
     /// This node's cluster and the peer's had no node in common, both have data, and they are
     /// merging. That may be a mistake in the set-up.
@@ -342,11 +346,11 @@ pub enum Notice {
         /// The first node of the other cluster that was linked with this node.
         peer: NodeId,
     },
-    /// A table was created here because a peer declared it.
+    /// A table was created here, because a peer has announced a table that this node did not have.
     Adopted {
         /// The table.
         table: String,
-        /// Name of the peer that declared the table.
+        /// Name of the peer that announced the table.
         peer: String,
     },
     /// A table was dropped, here or elsewhere.
@@ -395,8 +399,8 @@ pub enum Notice {
     Lost {
         /// The table.
         table: TableId,
-        /// For each origin whose writes are missing, the latest write whose effects the table's
-        /// records may already include.
+        /// How far the missing writes reach, for each origin. For example, A.8 means that the table
+        /// may show some of A's writes up to A.8, but lacks others.
         missing: VersionVector,
     },
     /// A node's wall clock has become wrong, or is right again. A clock is wrong if it differs by
@@ -447,8 +451,8 @@ pub enum Notice {
         /// The reason why the node is down.
         cause: DownCause,
     },
-    /// A node was forgotten, because it was down for too long or left a while ago. Stability no
-    /// longer waits for the node. If it comes back, it joins again.
+    /// A node was removed from the membership list, because it was down for too long or left a
+    /// while ago. Stability no longer waits for the node. If it comes back, it joins again.
     Forgotten {
         /// The process that was forgotten.
         node: NodeId,
@@ -517,7 +521,8 @@ pub struct TableView {
     pub merging: Vec<Incarnation>,
     /// The linked peers that have an incompatible config, each with that config.
     pub mismatches: Vec<(Incarnation, TableConfig)>,
-    /// The linked peers with which the merge is blocked.
+    /// The linked peers with which the merge is *blocked*: the table's writes are not exchanged
+    /// with them, because a decision or free memory is missing.
     pub blocked: Vec<BlockedMergeView>,
     /// Number of alterations of the table.
     pub config_version: u8,
@@ -527,7 +532,8 @@ pub struct TableView {
     pub paused: bool,
 }
 
-/// A peer with which the merge of a table is blocked.
+/// A linked peer with which a table does not exchange writes for now. Their merge is *blocked*,
+/// until a decision between two sides of a partition is made, or until there is enough memory.
 #[derive(Clone, Debug)]
 pub struct BlockedMergeView {
     /// The peer.
@@ -557,7 +563,8 @@ pub struct MemoryShortfall {
 pub enum UnreadyReason {
     /// A peer refuses this process because its node name is already in use.
     NameTaken,
-    /// A discovery back-end has not replied since the node started.
+    /// A source of node addresses, such as DNS, has not replied since the node started. It may know
+    /// a running cluster.
     Discovery,
     /// A known address to which this node has no link. A node of a running cluster may be there, so
     /// this node must not start a new cluster yet.
@@ -576,11 +583,11 @@ pub enum UnreadyReason {
         /// Number of nodes that are expected to bootstrap the cluster.
         expected: usize,
     },
-    /// The node is waiting to restart its site from its snapshots. Once it has reached no running
-    /// node of its cluster for `timeout`, it counts as joined, even if other reasons are still
-    /// listed.
+    /// The node cannot reach its cluster, but has snapshots from which it could serve its site.
+    /// Once it has reached no running node of its cluster for `timeout`, it opens its tables with
+    /// that data, even if other reasons are still listed.
     SiteRestart {
-        /// The bootstrap timeout, in milliseconds.
+        /// The length of the wait, in milliseconds (`BootstrapRule::after`).
         timeout: u64,
     },
     /// The table's initial sync is not complete.

@@ -166,8 +166,8 @@ impl Membership {
         self.dials.unlinked(peer, now);
     }
 
-    /// Applies the timeouts of the failure detector, and forgets the nodes that have been down for
-    /// long enough.
+    /// Applies the timeouts of the failure detector, and removes from the membership list the nodes
+    /// that have been down for long enough.
     pub(super) fn advance(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -243,8 +243,8 @@ impl Membership {
 
     /// Notifies the operator and the tables of the nodes that went up or down.
     fn publish_changes(&mut self, cx: &mut Context<impl TableHost>, changes: Vec<StateChange>) {
-        // Updating which records the tables hide (`show_owners` below) costs time, so do it only if
-        // a node went up or down.
+        // A table with `owner_down=hide` hides the records of nodes that are down. Updating that
+        // (`show_owners` below) costs time, so do it only if a node went up or down.
         if changes.is_empty() {
             return;
         }
@@ -257,7 +257,8 @@ impl Membership {
                 let cause = match after {
                     Some(NodeState::Left) => DownCause::Left,
                     None if cx.nodes.successor(&node).is_some() => DownCause::Superseded,
-                    // Other nodes may have forgotten the node while it was still up here.
+                    // This also covers a node that other nodes have removed from the membership
+                    // list while it still counted as up here.
                     _ => DownCause::Unreachable,
                 };
                 cx.effects.notify(Notice::Down { node: node.clone(), cause });
@@ -272,7 +273,8 @@ impl Membership {
     }
 }
 
-/// The new links whose peers may belong to another cluster.
+/// The new links whose peers may belong to another cluster. If two clusters that have never met
+/// begin to merge their data, the cause may be a wrong address, so the operator gets a notice.
 #[derive(Default, Debug)]
 pub(super) struct ClusterEncounters(Vec<Encounter>);
 
@@ -340,8 +342,8 @@ impl ClusterEncounters {
     }
 }
 
-/// Gossip about the nodes' links is sent in batches. The pause between two batches grows by one
-/// report interval for each group of this many peers.
+/// Gossip about which nodes are linked is sent in batches. The pause between two batches is one
+/// `report_interval` for each group of this many peers: for example, three intervals with 24 peers.
 const PEERS_PER_INTERVAL: u64 = 8;
 
 /// The number of different unknown nodes that one link may report after the membership list is
@@ -349,7 +351,8 @@ const PEERS_PER_INTERVAL: u64 = 8;
 /// list has the same size limit.
 const MAX_REJECTED_NODES: usize = 4_096;
 
-/// For each link, the entries that were sent on it.
+/// For each linked peer, the entries of the membership list that it was sent, so that it gets only
+/// the changes.
 #[derive(Default, Debug)]
 struct Gossip(BTreeMap<Incarnation, SentEntries>);
 
@@ -357,8 +360,9 @@ struct Gossip(BTreeMap<Incarnation, SentEntries>);
 #[derive(Default, Debug)]
 struct SentEntries {
     entries: BTreeMap<Incarnation, EntryVersion>,
-    /// The membership list, without the nodes' lists of links, when this node last checked what to
-    /// send to the peer.
+    /// The known nodes, and whether each had left or was forgotten, when this node last checked
+    /// what to send to the peer. If that is still the same, only the links between the nodes have
+    /// changed.
     summary: ListSummary,
     /// The version of the membership list when this node last checked what to send to the peer.
     version: u64,
@@ -540,7 +544,8 @@ impl FloodGuard {
 }
 
 impl ReportedNames {
-    /// Notes the report of a process whose name was unknown.
+    /// Records that the peer has gossiped `node`, whose name was unknown here. The node counts as
+    /// `introduced` if the membership list has accepted it, and as `rejected` if the list was full.
     fn note(&mut self, nodes: &MembershipList, node: &NodeInfo) {
         if nodes.named(&node.id.name).is_some() {
             if self.introduced.len() < MAX_REJECTED_NODES {

@@ -120,7 +120,8 @@ use membership::{ClusterEncounters, Membership};
 /// fail although the estimate was right.
 const MAX_STALLS: u8 = 3;
 
-/// Once this node has this many tables, it refuses to create further tables that peers announce.
+/// The maximum number of tables on a node. Once the node has that many, it ignores any further
+/// table that a peer announces, and notifies the operator.
 const MAX_PEER_TABLES: usize = 32_768;
 
 /// The state machine of one node. `T` gives it access to the tables.
@@ -152,7 +153,8 @@ impl<T: TableHost> Node<T> {
     /// Handles one event. `now` is the driver's monotonic time. Returns the effects that the driver
     /// must carry out, in this order.
     pub fn handle(&mut self, now: Millis, event: Event) -> Vec<Effect> {
-        // Fast path: requests and replies come in thousands, and trigger none of the steps below.
+        // Fast path: requests to a leader and their replies come in thousands. They cannot affect
+        // dialling, joining or elections, so they skip the steps below.
         if event.is_request_or_reply() {
             self.on_event(now, event);
             return self.cx.effects.take();
@@ -202,8 +204,8 @@ impl<T: TableHost> Node<T> {
             Event::Dialled { address, met } => {
                 membership.on_dialled(cx, replication, now, &address, met);
             }
-            // Keep the running syncs with the peer from timing out. A table with a running sync is
-            // always awake, so the sleeping tables need no visit.
+            // Keep the running syncs with the peer from timing out. Only the *awake* tables, those
+            // that ticks still visit, can have a running sync.
             Event::Arriving { from } => {
                 for id in cx.active_tables.awake() {
                     cx.catalog.with(*id, |table| table.note_activity(from, now));
@@ -213,10 +215,10 @@ impl<T: TableHost> Node<T> {
             Event::Woken { paused } => cx.liveness.resumed(paused, now),
             Event::Resumed { peer, table } => {
                 leaders.resend_requests(now, peer, table);
-                // The peer acknowledges no op until a sync has brought it the dropped ops. If the
-                // peer is still catching up with this node after a partition, that sync can only
-                // follow the entire merge. That may take long, so writers must not wait for the
-                // peer.
+                // The send queue to the peer has dropped ops, and the peer acknowledges no later op
+                // until a sync has brought it the dropped ones. If the peer is still catching up
+                // with this node after a partition, that sync must wait for the end of the entire
+                // merge. That may take long, so writers must not wait for the peer.
                 if leaders.merging_peers(table).any(|merging| merging == peer) {
                     cx.catalog.with(table, |it| it.skip_until_caught_up(peer));
                 }
@@ -282,9 +284,9 @@ impl<T: TableHost> Node<T> {
             Message::Sync { table, session, body } => self.on_sync(now, from, table, session, body),
             Message::Report { table, about, seen, fingerprint } => {
                 // `on_report` is true if the report shows writes whose origin sends no ops to this
-                // node. Only a sync with the sender can bring those writes. Do not sync with a
-                // *rival*, a peer that has the writes of a side whose merge with this side is
-                // blocked.
+                // node. Only a sync with the sender can bring those writes. But do not sync if the
+                // sender is a *rival*: it has the writes of another side of a partition, and the
+                // merge with that side still needs a decision.
                 if cx.catalog.with(table, |it| it.on_report(about, &seen, fingerprint, now))
                     && !self.merge_control(now).is_rival(from, table)
                 {
@@ -308,8 +310,8 @@ impl<T: TableHost> Node<T> {
             Message::Join(state) => {
                 cx.links.set_join(now, from, state);
                 self.encounters.on_join_state(from, state);
-                // The peer has declared all its tables. So tables may now sync from it, or need not
-                // wait for it any longer.
+                // A peer sends `Join` after the configs of all its tables. So each table can now
+                // decide whether to sync from the peer, or to stop waiting for it.
                 cx.wake_all();
             }
             Message::Released => cx.links.on_released(from),
@@ -330,8 +332,8 @@ impl<T: TableHost> Node<T> {
         self.membership.advance(&mut self.cx, &mut self.replication, now);
         self.end_flapping(now);
         self.encounters.tick(&self.cx, &self.replication, now);
-        // Wake the recently written tables before `clocks.tick`. A node with awake tables sends
-        // heartbeats to every peer, whereas an idle node may ping only a few peers.
+        // Mark the recently written tables as active before `clocks.tick`. A node with active
+        // tables sends heartbeats to every peer, whereas an idle node may ping only a few peers.
         self.cx.wake_dirty();
         let is_at_rest = self.is_at_rest();
         self.cx.clocks.tick(now, wall, is_at_rest, &self.cx.links, &mut self.cx.effects);
@@ -368,7 +370,8 @@ impl<T: TableHost> Node<T> {
     }
 
     /// Ends a tick's work on a table. If the table has siblings, tells the driver to apply the
-    /// conflict policy. Lets the table sleep if only a new event can give it work.
+    /// conflict policy. If the table has no pending work, later ticks skip it until an event or a
+    /// write wakes it.
     fn end_table_tick(&mut self, table: TableId) {
         let cx = &mut self.cx;
         let entry = &cx.catalog[table];
@@ -416,7 +419,8 @@ impl<T: TableHost> Node<T> {
     }
 
     /// Lists the reasons why this node may not bootstrap (start) a new cluster. The list is empty
-    /// if the node may bootstrap, has joined already, or is linked with a peer that has joined.
+    /// if the node may bootstrap. It is also empty if no bootstrap is needed, because this node or
+    /// a linked peer already belongs to a cluster.
     pub fn obstacles(&self, now: Millis) -> Vec<UnreadyReason> {
         if self.cx.join.has_joined() || self.cx.links.any_joined() {
             return Vec::new();
@@ -432,8 +436,8 @@ impl<T: TableHost> Node<T> {
         obstacles
     }
 
-    /// Returns true if this node has joined, and may be waiting for a peer in order to open a table
-    /// or to elect a leader.
+    /// Returns true if this node has joined its cluster, and may be waiting for a peer in order to
+    /// open a table or to elect a leader.
     ///
     /// The driver must then send the peers extra pings. These reveal quickly whether a peer is
     /// [unresponsive](crate::PeerState::Unresponsive), and both steps can go on without such a
@@ -464,12 +468,14 @@ impl<T: TableHost> Node<T> {
         self.cx.join.announce(&self.cx.links, &mut self.cx.effects);
     }
 
-    /// Decides whether this node may count as joined now, and returns the notice that says how.
-    /// There are three ways:
+    /// Decides whether this node may now count as *joined*: a full member of a cluster, whose
+    /// tables may open. If so, returns the notice that tells the operator how it has joined. There
+    /// are three ways:
     ///
     /// - A linked peer has joined, and all tables have completed their initial sync.
     /// - No cluster was found, and the node may bootstrap a new one.
-    /// - The node is cut off, but may restart its site from snapshots (see `bootstrap.rs`).
+    /// - The node is cut off from its cluster, but has the snapshot of a zonal table, and may serve
+    ///   its site with that data (see "Restarting a site" in `bootstrap.rs`).
     fn join_notice(&mut self, now: Millis) -> Option<Notice> {
         if self.cx.links.any_joined() {
             self.cx.join.on_cluster_reached(now);
@@ -484,7 +490,8 @@ impl<T: TableHost> Node<T> {
         may_restart.then_some(Notice::SiteRestarted)
     }
 
-    /// Returns true if every table may open.
+    /// Returns true if no table still waits for its initial sync or for a peer, so that all tables
+    /// may open.
     fn has_all_tables(&mut self, now: Millis) -> bool {
         let first = self.cx.join.lacking();
         let lacking = self.cx.catalog.ids_from(first).find(|id| !self.may_open(now, *id));
@@ -543,9 +550,10 @@ impl<T: TableHost> Node<T> {
         // serves the table (rule "Memory for a sync").
         let lacks_memory =
             self.blocked_merges.peers(id).any(|peer| self.blocked_merges.lacks_memory(peer, id));
-        // The table has begun to copy the records of one side of a partition, and has only a part
-        // of them. The peers whose merge is blocked may belong to another side, and then cannot
-        // send the rest. The table must not open with that partial content (rule "Siblings").
+        // Suppose that the table has copied only a part of its records from one side of a
+        // partition, and has then lost its links to that side. The remaining peers may belong to
+        // the other side, with which the merge is blocked, and cannot send the rest. The table must
+        // not open with that partial content (rule "Siblings").
         let is_torn =
             self.blocked_merges.has_any(id) && self.blocked_merges.lacks_adopted(&self.cx, id);
         let is_complete =
@@ -572,8 +580,9 @@ impl<T: TableHost> Node<T> {
             // sync. So keep waiting for that peer, unless it is known to be on another side of a
             // partition, or the table has another peer to sync from.
             let has_declared = state.has_peer(peer)
-                // If the peer has an incompatible config that was never in use, the peer is about
-                // to adopt this node's config, so the first write must wait for the peer.
+                // A peer with an incompatible config counts only if the table has opened under that
+                // config somewhere. Otherwise the peer is about to switch to this node's config, so
+                // the first write must wait for the peer.
                 || entry.mismatches.get(&peer).is_some_and(|mismatch| mismatch.is_in_use)
                 || self.blocked_merges.is_diverged(peer, id)
                 || self.blocked_merges.has(peer, id) && state.has_peers();
@@ -643,7 +652,8 @@ impl<T: TableHost> Node<T> {
             FinishStep::Exclusive(exclusive) => self.cx.effects.override_writes(table, exclusive),
             FinishStep::Overridden => self.merge_control(now).merge(peer, table),
         }
-        // With this sync the node may have joined, tables may open, and leaders may serve.
+        // This sync may be the last one that the node needed in order to join its cluster, to open
+        // a table, or to begin executing requests as a leader.
         self.cx.wake(table);
         self.drive_join(now);
         let concerned = self.cx.active_tables.take_concerned();
@@ -681,9 +691,10 @@ impl<T: TableHost> Node<T> {
     /// Handles the message that the peer `from` has blocked the merge of a table, while this node
     /// still replicates the table with that peer.
     ///
-    /// This node blocks the merge too if the peer demands that (`must_block`), or if the peer has
-    /// the writes of an opposing side (see `blocked_merge.rs`). This node's writers and
-    /// its initial sync then no longer wait for the peer.
+    /// This node blocks the merge too if the peer demands that (`must_block`), or if the two nodes
+    /// have meanwhile taken the writes of different sides of a partition (see "Adopting a side" in
+    /// `blocked_merge.rs`). This node's writers and its initial sync then no longer wait for the
+    /// peer.
     fn on_merge_blocked(&mut self, now: Millis, from: Incarnation, id: TableId, must_block: bool) {
         if !self.replication[id].has_peer(from) {
             return;
@@ -712,8 +723,8 @@ impl<T: TableHost> Node<T> {
         if let SyncBody::OutOfMemory { missing } = body {
             return self.on_out_of_memory(now, from, table, missing);
         }
-        // A preview only shows what a merge would do, and changes nothing. So even a peer whose
-        // merge is blocked may request a preview.
+        // A *preview* is a sync that only finds out what a merge would do, and changes nothing. So
+        // even a peer whose merge is blocked may request a preview.
         if matches!(&body, SyncBody::Request(request) if request.purpose != SyncPurpose::Preview) {
             self.merge_control(now).on_sync_request(from, table);
             if self.blocked_merges.withholds_content(from, table) {
@@ -779,8 +790,9 @@ impl<T: TableHost> Node<T> {
             return self.replication.admit(&self.cx, peer, id, admission, need.bytes);
         }
         self.cx.catalog.with(id, |table| table.abandon(peer));
-        // A table that is not open yet, as on a starting node, evicts nothing. This node requests
-        // the sync again later. Meanwhile the peer merges this node's records, and evicts keys.
+        // The table that should evict keys may not be open yet, as on a starting node, and then
+        // cannot evict. This node requests the sync again later. Meanwhile the peer merges this
+        // node's records, and evicts keys there.
         let peer_evicts = cache.is_some_and(|cache| !self.cx.catalog[cache].writable);
         if is_blocked && (admission.is_some() || peer_evicts) {
             self.merge_control(now).on_enough_memory(peer, id);
@@ -790,8 +802,9 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// Blocks the merge with `peer`, which lacks `missing` bytes for it. 0 means that the peer has
-    /// enough memory again.
+    /// Handles the message that `peer` has `missing` bytes too little memory to merge this node's
+    /// table. The two nodes then stop replicating the table. 0 means that the peer has enough
+    /// memory again.
     fn on_out_of_memory(&mut self, now: Millis, peer: Incarnation, id: TableId, missing: u64) {
         let is_news = missing > 0 || self.blocked_merges.lacks_memory(peer, id);
         if is_news && self.shares(peer, id) {
@@ -873,8 +886,8 @@ impl<T: TableHost> Node<T> {
     /// when no peer is found (rule "Joining a cluster").
     ///
     /// `nodes` is the membership list of the earlier process, including that process itself. It is
-    /// merged like a peer's gossip. So a write becomes stable only once these nodes have it too,
-    /// except for the processes that a newer process of the same name has replaced.
+    /// merged like a peer's gossip, so a write becomes stable only once those nodes have it too. A
+    /// listed process does not count if its node has restarted since.
     ///
     /// [replayed]: crate::Table::replay
     pub fn restore(
@@ -1105,8 +1118,9 @@ impl<T: TableHost> Node<T> {
                 return self.on_mismatch(from, id, &found);
             }
         }
-        // The ids differ if this node has ignored the peer's generation (the number of drops of
-        // this name) as implausibly high. The two nodes then do not share the table.
+        // A table's id depends on its name, and on how often that name was dropped. If this node
+        // has ignored the peer's count of drops as implausibly high, the two ids differ, and the
+        // nodes do not share the table.
         if id == TableId::of(name) && !self.shares(from, id) {
             self.cx.catalog.set_mismatch(id, from, None);
             self.merge_control(now).meet(from, id);
@@ -1200,9 +1214,9 @@ impl<T: TableHost> Node<T> {
         self.rerun_elections(now)
     }
 
-    /// Sets whether a request that this node executes as the leader of `table` hangs. If so, this
-    /// node leads the table only while no other node can, so that another node executes the waiting
-    /// requests.
+    /// Sets whether this node, as the leader of `table`, is stuck in a request that does not
+    /// finish. If so, this node leads the table only while no other node can, so that another node
+    /// executes the waiting requests.
     pub fn set_overdue(&mut self, now: Millis, table: TableId, is_overdue: bool) -> Vec<Effect> {
         self.leaders.set_overdue(table, is_overdue);
         self.rerun_elections(now)
@@ -1222,8 +1236,9 @@ impl<T: TableHost> Node<T> {
 
     /// Reruns the elections of all tables at once, and returns the effects.
     ///
-    /// This must not wait for the next tick. When a blocked merge is released, the leader of one
-    /// side must not lead both sides, even briefly, before it has the other side's leader leases.
+    /// This must not wait for the next tick. Suppose that an operator has just allowed two sides of
+    /// a partition to merge. The leader of one side must not lead both sides, even briefly, before
+    /// the nodes of the other side have granted it their leader leases.
     fn rerun_elections(&mut self, now: Millis) -> Vec<Effect> {
         self.cx.wake_all();
         let concerned = self.cx.active_tables.take_concerned();
@@ -1299,7 +1314,7 @@ impl<T: TableHost> Node<T> {
         Ok(self.cx.effects.take())
     }
 
-    /// Returns true if this node executes the requests of any table.
+    /// Returns true if this node is the leader of any table, and currently executes its requests.
     pub fn leads_any_table(&self) -> bool {
         self.leaders.serves_any()
     }
@@ -1316,8 +1331,8 @@ impl<T: TableHost> Node<T> {
         self.cx.links.have_released()
     }
 
-    /// Wakes all tables, and returns those that were asleep. The simulator checks that a tick then
-    /// finds nothing to do for them.
+    /// Makes the next ticks visit all tables, and returns the tables that ticks were skipping as
+    /// idle. The simulator checks that a tick then finds nothing to do for those tables.
     pub fn wake_sleeping(&mut self) -> Vec<TableId> {
         self.cx.wake_dirty();
         let awake = self.cx.active_tables.awake();
@@ -1349,7 +1364,8 @@ impl<T: TableHost> Node<T> {
         self.cx.join.state(&self.cx.links)
     }
 
-    /// True once the node has joined, or has tried all its initial addresses for long enough.
+    /// Returns true once the node's first search for peers is over: it has joined a cluster, has
+    /// dialled every known address, or has searched for the startup timeout.
     pub fn has_started(&self) -> bool {
         self.cx.join.has_joined() || self.cx.join.has_started()
     }
@@ -1363,7 +1379,8 @@ impl<T: TableHost> Node<T> {
             && self.membership.dials().is_backed_off()
     }
 
-    /// Returns true if a node that is not linked may run at an address that this node knows.
+    /// Returns true if another node may be running without a link to this node, for example at a
+    /// known address that does not respond.
     pub fn may_miss_nodes(&self) -> bool {
         self.membership.dials().may_miss_nodes()
     }
@@ -1389,16 +1406,17 @@ impl<T: TableHost> Node<T> {
     /// Returns true if the linked `peer` is in another site, while this node's own site is still
     /// merging a zonal table after a partition.
     ///
-    /// For example, `eu1` and `eu2` were cut off from each other, and both are linked with `us1`.
-    /// `us1` takes no part in their merge. If both counted `us1`, both would have a majority, so
+    /// Load balancers and Sentinels send clients to the nodes that are linked with a majority.
+    /// Suppose that `eu1` and `eu2` were cut off from each other, and both are linked with `us1`,
+    /// which takes no part in their merge. If both counted `us1`, both would have a majority, so
     /// only one of them may count it.
     pub fn is_between_sides(&self, peer: Incarnation) -> bool {
         self.leaders.is_between_sides(&self.cx, peer)
     }
 
-    /// Returns true if this node executes no requests of some table until it has caught up with
-    /// another side of a partition, which does execute them. Clients should use that other side,
-    /// which counts this node for its majority.
+    /// Returns true if, after a partition, this node leaves the requests of some table to the other
+    /// side until it has caught up with that side. Clients should use the other side meanwhile, and
+    /// that side may count this node towards its majority of the nodes.
     ///
     /// Pass `in_site` as true if clients stay in their site. A side in another site is then of no
     /// use to them, and does not count.
@@ -1406,9 +1424,10 @@ impl<T: TableHost> Node<T> {
         self.leaders.defers(&self.cx, in_site)
     }
 
-    /// Returns true if this node's replica of `table` was not open yet when it linked with `peer`,
-    /// and the node has not yet caught up with any nodes that serve the table. Such a node has
-    /// never executed a request of the table.
+    /// Returns true if this node is new to `table`, and is still catching up with `peer` before the
+    /// two elect a leader. "New" means that the replica here was not open when the link came up,
+    /// and has not caught up with any node that serves the table. So this node has never executed a
+    /// request of the table.
     pub fn awaits_first_merge(&self, table: TableId, peer: Incarnation) -> bool {
         self.cx.catalog.has(table) && self.leaders.awaits_first_merge(table, peer)
     }
@@ -1498,12 +1517,13 @@ impl<T: TableHost> Node<T> {
         self.cx.catalog.get(id).map(CatalogEntry::declare)
     }
 
-    /// The views of all tables.
+    /// Returns what this node knows about each table and its peers.
     pub fn table_views(&self) -> Vec<TableView> {
         self.cx.catalog.ids().map(|id| self.view(id)).collect()
     }
 
-    /// The view of one table, if it is declared.
+    /// Returns what this node knows about a table and its peers, or `None` if there is no such
+    /// table.
     pub fn table_view(&self, id: TableId) -> Option<TableView> {
         self.cx.catalog.has(id).then(|| self.view(id))
     }
@@ -1539,8 +1559,8 @@ impl<T: TableHost> Node<T> {
         }
     }
 
-    /// The linked peers that replicate a table or may do so soon: all except those with a config
-    /// mismatch, and those whose merge stays blocked.
+    /// The linked peers that replicate a table or may do so soon: all except those with an
+    /// incompatible config, and those with which the merge stays blocked after a partition.
     fn partners(&self, id: TableId) -> impl Iterator<Item = Incarnation> + '_ {
         let mismatches = &self.cx.catalog[id].mismatches;
         let peers = self.cx.links.peers();
@@ -1549,7 +1569,8 @@ impl<T: TableHost> Node<T> {
         })
     }
 
-    /// Returns true if the merge of `table` with `peer` is blocked.
+    /// Returns true if the merge of `table` with `peer` is *blocked*: the two nodes are linked, but
+    /// do not exchange the table's writes, because a decision or free memory is missing.
     pub fn is_merge_blocked_with(&self, table: TableId, peer: Incarnation) -> bool {
         self.blocked_merges.has(peer, table)
     }

@@ -24,7 +24,8 @@ pub struct Settings {
     pub sync_interval: u64,
     /// The time without a message after which a sync is requested again. Default: 5 s.
     pub sync_timeout: u64,
-    /// The time for which a node may be down before it is forgotten. Default: 1 h.
+    /// The time for which a node may be down before it is removed from the membership list, so that
+    /// writes become stable without it. Default: 1 h.
     pub forget_after: u64,
     /// The first and the longest pause between two dials of an address. Default: 100 ms and 3 s.
     pub redial: (u64, u64),
@@ -39,7 +40,7 @@ pub struct Settings {
     /// such a peer during a penalty time, which doubles with each break, up to this limit. A link
     /// that lasts this long resets the count of breaks. Default: 1 min.
     pub flap_reset_after: u64,
-    /// The conditions under which the node bootstraps a cluster if it finds none.
+    /// The conditions under which the node starts a new cluster if it finds none.
     pub bootstrap: BootstrapRule,
     /// The largest difference between two clocks that still counts as correct. Default: 1 s.
     pub max_drift: u64,
@@ -76,11 +77,12 @@ impl Settings {
 /// a new cluster. Times are in milliseconds.
 #[derive(Clone, Debug)]
 pub struct BootstrapRule {
-    /// If true, bootstraps as soon as every known address was tried once, even without a response,
-    /// unless an address leads to a node that has joined. Default: false.
+    /// If true, the node starts a new cluster as soon as every known address was tried once, even
+    /// without a response, unless an address leads to a node that has joined. Default: false.
     pub at_once: bool,
-    /// If set, the node bootstraps only when this many new nodes are linked, itself included. A
-    /// site that restarts from its snapshots does not wait for this number. Default: none.
+    /// If set, the node starts a new cluster only when this many new nodes are linked, itself
+    /// included. A node that serves its site from its snapshots during a partition does not wait
+    /// for this number. Default: none.
     pub expect: Option<usize>,
     /// The *bootstrap timeout*: the node bootstraps once it has found no process at any known
     /// address for this long. `None` means never. A site that restarts from its snapshots during a

@@ -87,7 +87,8 @@ use core::cmp::Ordering;
 /// detour over healthy links is cheaper.
 const FLAPPING_LINK_COST: u32 = 1 << 16;
 
-/// The facts about this node and its peers on which its choice of a route depends.
+/// The facts about this node and its peers from which it chooses its *route*: the leader that it
+/// follows, and the chain of links to that leader.
 pub(crate) struct ElectionInput<'a> {
     pub(crate) me: &'a NodeId,
     /// This node's priority. `None` while its copy of the table is not open, so that it cannot
@@ -119,9 +120,11 @@ pub(crate) struct Election {
     /// True if this node has granted its lease at some time since the current leader began to lead,
     /// even if it has withdrawn the lease again.
     had_granted: bool,
-    /// The linked peers that were sent the current value of `mine`.
+    /// The linked peers that were sent this node's current choice of a leader, and the current
+    /// state of its leader lease (`mine`).
     informed: BTreeSet<Incarnation>,
-    /// The last announcement of each linked peer.
+    /// What each linked peer has last announced: which leader it follows through which nodes, and
+    /// whether it grants its leader lease.
     peer_routes: BTreeMap<Incarnation, PeerRoute>,
     /// What this node knows about the route of each other node, including the nodes whose requests
     /// arrive through other nodes.
@@ -153,9 +156,9 @@ struct RequesterRoute {
     serial: u64,
     /// The path from this node back to the requester, as taken by its last forwarded request.
     return_path: Vec<Incarnation>,
-    /// Used by a leader for a peer that follows it through another node. This is the serial of the
-    /// peer's route for which the wait is over: the peer's lease has arrived, or the wait has timed
-    /// out. A new route of the peer starts a new wait.
+    /// A leader waits for the leader lease of a linked peer that follows it through another node,
+    /// once for each new route of that peer. This is the `serial` of the route for which that wait
+    /// is over, because the lease has arrived or the wait has timed out.
     welcomed: Option<u64>,
     /// Set when this leader begins to wait for the lease of a peer that follows it through another
     /// node: the serial of the peer's route, and the start of the wait. Both are kept if the link
@@ -174,7 +177,8 @@ impl Election {
         self.is_wanted
     }
 
-    /// This node's route and lease, as it announces them.
+    /// What this node announces to its peers: which leader it follows through which nodes, and
+    /// whether it grants its leader lease.
     pub(crate) fn following(&self) -> &Following {
         &self.mine
     }
@@ -209,7 +213,8 @@ impl Election {
     }
 
     /// Remembers the current leader as `former`, if the table has become zonal and that leader is
-    /// in another site.
+    /// in another site. This node must then fetch that leader's last writes before it grants a new
+    /// leader lease.
     pub(crate) fn leave_remote_leader(&mut self, is_remote: impl Fn(Incarnation) -> bool) {
         let leader = self.mine.route.as_ref().map(|route| route.path[0]);
         self.former = leader.filter(|it| is_remote(*it)).map(|it| (it, false)).or(self.former);
@@ -231,7 +236,9 @@ impl Election {
         self.ready.insert(peer);
     }
 
-    /// Stores the announcement of a linked peer. A route with an inconsistent path counts as none.
+    /// Stores which leader a linked peer follows, and whether it grants its leader lease. If the
+    /// announced path does not lead from that leader to the peer, the peer counts as having no
+    /// leader.
     pub(crate) fn on_following(&mut self, peer: Incarnation, mut following: Following) {
         self.want();
         following.route.take_if(|route| {
@@ -291,8 +298,8 @@ impl Election {
     }
 
     /// Returns the route with this node as the leader, or `None` if its replica is not open. If
-    /// this node already leads with the same priority, the route keeps its term, so the leases that
-    /// followers have granted stay valid.
+    /// this node already leads with the same priority, the route keeps its `term`, the number of
+    /// this period of leadership. So the leader leases that followers have granted stay valid.
     fn own_route(&self, input: &ElectionInput<'_>) -> Option<Route> {
         let priority = input.priority?;
         let present = self.mine.route.as_ref().filter(|it| self.leads() && it.priority == priority);
@@ -337,7 +344,8 @@ impl Election {
         self.mine.route.as_ref().is_some_and(|mine| mine.agrees(route))
     }
 
-    /// Returns true if `peer` follows this node's leader through this node.
+    /// Returns true if `peer` follows the same leader as this node, and this node is the peer's
+    /// next hop towards that leader. That includes the case that this node is the leader.
     pub(crate) fn is_child(&self, peer: Incarnation) -> bool {
         let me = self.mine.route.as_ref().and_then(|mine| mine.path.last().copied());
         self.route_of(peer).is_some_and(|route| self.follows_as(route) && route.parent() == me)
@@ -366,7 +374,8 @@ impl Election {
         self.lease_sync(peer) == Some(LeaseSync::Done)
     }
 
-    /// Returns true if `peer` has granted its lease, and the sync that must follow has not begun.
+    /// Returns true if this node must begin a sync with `peer`, because the peer has granted its
+    /// leader lease. The lease counts only after that sync has brought all of the peer's writes.
     pub(crate) fn needs_sync(&self, peer: Incarnation) -> bool {
         self.lease_sync(peer) == Some(LeaseSync::Due)
     }
@@ -424,9 +433,10 @@ impl Election {
             if self.is_child(peer) {
                 return self.holds_lease(peer) || self.had_granted && is_stuck(peer);
             }
-            // The leader waits for every peer. A follower does not wait for a peer whose copy is
-            // not open. Nor does it withdraw its lease for a new link that has announced no route
-            // yet.
+            // The peer does not follow through this node. A leader waits until every peer follows
+            // it. A follower is less strict: it ignores a peer whose replica is not open. And once
+            // it has granted its lease, it keeps the lease granted while a new peer has not yet
+            // announced a leader.
             match self.route_of(peer) {
                 Some(route) if self.follows_as(route) => !self.is_newcomer(peer),
                 _ if self.leads() => false,
@@ -480,9 +490,9 @@ impl Election {
     /// Returns true if a request or probe that other nodes have relayed along `path` may be
     /// handled. Stores the return path for the reply.
     ///
-    /// `serial` numbers the requester's routes. A request that was sent on an older route must not
-    /// be executed, because a later attempt may already have told the requester that nothing was
-    /// done.
+    /// `serial` grows each time that the requester changes its route to the leader. A delayed
+    /// request from an older route must not be executed, because the reply to a later attempt may
+    /// already have told the requester that nothing was done.
     pub(crate) fn admit(&mut self, path: &[Incarnation], serial: u64) -> bool {
         let Some(origin) = path.first().copied().filter(|it| !self.is_child(*it)) else {
             return false;
@@ -538,13 +548,15 @@ pub(crate) struct PeerMerges {
     /// node has ended.
     deferring: BTreeSet<Incarnation>,
     /// True once this node has caught up with a peer whose replica opened before its own. This node
-    /// then belongs to that peer's side, and need not wait for its merges with other peers.
+    /// then shares that peer's leader, so it no longer holds up requests while it catches up with
+    /// further peers.
     has_joined_side: bool,
     /// True if the table has had a write.
     ///
-    /// A node whose replica has just opened normally does not wait for peers that have said that
-    /// they wait themselves (`deferring`). But an empty table merges in no time, so there the node
-    /// waits for them too. The first write then goes to the leader that all nodes will keep.
+    /// A node whose replica has just opened waits to catch up with its peers before any request is
+    /// executed. Normally it skips the peers that execute no requests themselves (`deferring`). But
+    /// an empty table merges in no time, so there the node waits for those peers too. The first
+    /// write then goes to the leader that all nodes will keep.
     has_writes: bool,
 }
 
@@ -552,28 +564,32 @@ pub(crate) struct PeerMerges {
 struct MergingPeer {
     stage: MergeStage,
     role: MergeRole,
-    /// The time at which this node stops waiting for the merge with the peer. It is set once this
-    /// node's side has more nodes than the other sides, because the larger side waits only briefly.
+    /// The time at which this node resumes executing requests, even if it has not caught up with
+    /// the peer. It is set once this node's side of the partition has more nodes than the other
+    /// sides, because the larger side waits only briefly.
     wait_ends: Option<Millis>,
     /// True if this node has last told the peer that it *defers*: it executes no requests until
     /// their merge has ended.
     is_deferred_to: bool,
-    /// This node's `seen` after its latest merge with a third side, if such a merge has ended since
-    /// this node met the peer.
+    /// Further writes that the peer must have before the two nodes elect a common leader. It is set
+    /// to this node's `seen` when, in the meantime, this node completes a merge with a third side
+    /// of the partition.
     ///
     /// For example, A is merging with B, and meanwhile completes a merge with C. B may have sent
     /// `CaughtUp` before A had C's writes. So A also waits until B has reported these writes.
     writes_of_third_side: Option<VersionVector>,
 }
 
-/// The progress of this node's side in getting the writes of a merging peer.
+/// How far this node, and the nodes that share its leader, have come in getting the writes of a new
+/// peer. The peer joins their election only after that.
 #[derive(PartialEq, Debug)]
 enum MergeStage {
     /// The first sync with the peer is not complete.
     Syncing,
-    /// This node has these writes of the peer. Other nodes of its side may still lack them.
+    /// This node has these writes of the peer. The other nodes that share its leader may still lack
+    /// them.
     Spreading(VersionVector),
-    /// This node has sent `CaughtUp`.
+    /// All those nodes have the peer's writes, and this node has told the peer so with `CaughtUp`.
     CaughtUp,
 }
 
@@ -581,7 +597,8 @@ enum MergeStage {
 /// whether this node keeps executing requests during the merge, or waits for its end.
 #[derive(PartialEq, Debug)]
 enum MergeRole {
-    /// This copy was not open.
+    /// This node's replica was not open, so it had never had a leader. The node normally waits for
+    /// the merge.
     Closed,
     /// This copy was not open, and the peer's copy opened first. This node waits for the merge,
     /// while the peer may go on executing requests. Two nodes never both have this role, so they
@@ -592,11 +609,13 @@ enum MergeRole {
     /// This copy was open, and had no write that the peer lacked. The field has the peer's writes
     /// that this copy lacked.
     Behind(VersionVector),
-    /// This copy was open, and had writes that the peer lacked, or that another merging peer had
-    /// lacked before. Its side keeps serving with its own leader.
+    /// This node's replica was open, and had writes that the peer lacked, so this node's leader
+    /// keeps executing requests. A new peer also gets this role if this node is already ahead of
+    /// another peer that is catching up.
     Ahead,
-    /// This copy was open, and may be behind the peer's. Its side keeps executing requests anyway,
-    /// because it has waited long enough, or has merged with a third side meanwhile.
+    /// This node's replica was open, and may be behind the peer's. This node's leader executes
+    /// requests anyway, because the node has waited long enough, or has meanwhile merged with a
+    /// third side of the partition.
     Independent,
 }
 
@@ -625,8 +644,9 @@ impl PeerMerges {
                 let may_pass = self.has_writes && self.deferring.contains(&peer);
                 !self.has_joined_side && !may_pass
             }
-            // Only a leader waits here. A follower may be linked with only a part of its side, so
-            // the leader decides for the entire side.
+            // This node may be merely behind the peer. Only a leader waits in that case. A follower
+            // may be linked with only some of the nodes that share its leader, so the leader
+            // decides for all of them.
             Some(MergeRole::Unresolved | MergeRole::Behind(_)) => {
                 election.leads() && self.is_other_side(peer, election)
             }
@@ -654,12 +674,14 @@ impl PeerMerges {
         self.merging.contains_key(&peer) && self.deferring.contains(&peer)
     }
 
-    /// Returns true if this node has never had a leader, and waits for its merge with `peer`.
+    /// Returns true if this node's replica is new, so that it has never had a leader, and is still
+    /// catching up with `peer`.
     pub(crate) fn awaits_first_merge(&self, peer: Incarnation) -> bool {
         !self.has_joined_side && self.was_met_while_closed(peer)
     }
 
-    /// Returns true if `peer` is merging, and this node's copy was not open when the two met.
+    /// Returns true if this node and `peer` are still catching up with each other, and this node's
+    /// replica was not open when they began to replicate the table.
     pub(crate) fn was_met_while_closed(&self, peer: Incarnation) -> bool {
         self.merging.get(&peer).is_some_and(|it| it.role.was_closed())
     }
@@ -698,8 +720,8 @@ impl PeerMerges {
         self.merging.insert(peer, met);
     }
 
-    /// Counts a peer in another site of a zonal table as merged. The two never share a leader, so
-    /// they have nothing to wait for.
+    /// Registers a peer in another site of a zonal table, and counts it as caught up at once. The
+    /// two nodes never share a leader, so no election has to wait for their syncs.
     pub(crate) fn meet_remote(&mut self, peer: Incarnation, outbox: &mut Outbox) {
         self.merging.remove(&peer);
         if self.merged.insert(peer) {
@@ -719,8 +741,9 @@ impl PeerMerges {
         }
     }
 
-    /// Records that the side of `peer` has this node's writes. Returns true if this node has caught
-    /// up too, and has said so before.
+    /// Handles `CaughtUp` from `peer`, which says that the peer and the nodes that share its leader
+    /// have this node's writes. Returns true if this node has already sent the peer its own
+    /// `CaughtUp`.
     pub(crate) fn on_caught_up(&mut self, peer: Incarnation) -> bool {
         self.caught_up.insert(peer);
         self.merged.contains(&peer)
@@ -763,7 +786,8 @@ impl PeerMerges {
         }
     }
 
-    /// Turns `peer` into a merged peer, because both nodes have caught up.
+    /// Lets `peer` take part in this node's election from now on, because the two nodes have caught
+    /// up with each other.
     fn end_merge<S: Store>(&mut self, peer: Incarnation, node: &MergingNode<'_, S>) {
         let ended = self.merging.remove(&peer).expect("the peer is merging");
         debug_assert!(!self.merged.contains(&peer), "no peer is both merging and merged");
@@ -778,7 +802,8 @@ impl PeerMerges {
 }
 
 impl MergingPeer {
-    /// Advances the stage of the merge with `peer`. Returns true if `CaughtUp` must be sent now.
+    /// Checks how far this node, and the nodes that share its leader, have caught up with `peer`.
+    /// Returns true if they have just caught up, so that `CaughtUp` must be sent now.
     fn advance_stage<S: Store>(&mut self, peer: Incarnation, node: &MergingNode<'_, S>) -> bool {
         let MergingNode { table, replicated, .. } = node;
         if self.stage == MergeStage::Syncing
@@ -840,7 +865,7 @@ impl MergingPeer {
     }
 }
 
-/// The state of this node that its merges depend on.
+/// The facts from which [`PeerMerges`] decides whether this node has caught up with a new peer.
 pub(crate) struct MergingNode<'a, S> {
     pub(crate) now: Millis,
     pub(crate) table: &'a Table<S>,
@@ -858,8 +883,9 @@ impl<S: Store> MergingNode<'_, S> {
         self.table.reported(node).map(|(seen, _)| seen).unwrap_or_default()
     }
 
-    /// Returns true if `writes` have spread through this node's side: its leader, and each peer of
-    /// the side whose replica is open, has reported them.
+    /// Returns true if `writes` have spread through this node's side of a partition. So the leader
+    /// of that side, and each of its nodes that is linked here and has an open replica, has
+    /// reported them.
     ///
     /// The sides should elect a common leader only after that. A leader that lacked the writes
     /// would have to stop executing in order to fetch them. A follower needs the writes too,

@@ -81,7 +81,8 @@ struct TableLeadership {
     merges: PeerMerges,
     /// This node's role, such as leader or relay, as it was last passed to the table.
     role: LeaderRole,
-    /// The value that was last passed to `Table::set_has_merging_peers`.
+    /// True if some peer is still catching up, and may follow another leader. This is the value
+    /// that was last passed to the table, which is locked only if the value changes.
     has_merging_peers: bool,
     requests: Requests,
     /// True while a request that this node executes on the table hangs. The node then leads only if
@@ -237,7 +238,8 @@ impl Leaders {
         self.of(table).on_message(cx, now, from, body);
     }
 
-    /// Handles the reply that this node has produced as the leader.
+    /// Handles the reply that this node has produced as the leader, for one of its own requests or
+    /// for a request that other nodes have relayed.
     pub(super) fn on_reply(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -260,7 +262,8 @@ impl Leaders {
         self.of(table).requests.interrupt(now, peer);
     }
 
-    /// Forgets the route and the lease of `peer`.
+    /// Removes `peer` from the election of `table`: forgets which leader it follows, its leader
+    /// lease, and whether it has caught up.
     pub(super) fn forget(&mut self, peer: Incarnation, table: TableId) {
         self.of(table).election.unlinked(peer);
         self.of(table).merges.forget(peer);
@@ -271,8 +274,9 @@ impl Leaders {
         self.tables[&table].merges.merging()
     }
 
-    /// Returns true if `peer` may execute the requests of some table independently of this node, or
-    /// may be about to merge with a side that does.
+    /// Returns true if, in some table, `peer` has not caught up with this node after a partition,
+    /// and a second leader may be executing requests. That leader may be on the peer's side, or on
+    /// a third side with which the peer may be about to merge.
     pub(super) fn is_on_other_side(&self, cx: &Context<impl TableHost>, peer: Incarnation) -> bool {
         // A peer *defers* if it executes no requests until its merge with this node has ended. A
         // peer that defers in one table accepts no clients, whatever it does in the other tables.
@@ -292,20 +296,23 @@ impl Leaders {
         self.tables.values().filter(has_two_sides).any(|state| cx.is_remote(state.table, peer))
     }
 
-    /// Returns true if this node waits for a merge of some table, while another side executes that
-    /// table's requests. With `in_site`, only the peers in this node's site count.
+    /// Returns true if this node executes no requests of some table until it has caught up after a
+    /// partition, while the other side does execute them. With `in_site`, only the peers in this
+    /// node's site count as that other side.
     pub(super) fn defers(&self, cx: &Context<impl TableHost>, in_site: bool) -> bool {
         self.tables.values().any(|TableLeadership { table, merges, .. }| {
             // A table that is created while the cluster runs opens a little later on some nodes,
-            // which wait for their first merge. That is no partition, so ignore it. Otherwise those
-            // nodes would lose their majority, and with it their clients, for a moment.
+            // which then wait to catch up with the others. That is no partition, so ignore it.
+            // Otherwise those nodes would briefly report that they have no majority, and load
+            // balancers would send their clients elsewhere.
             let is_new = cx.catalog[*table].is_late
                 && merges.merging().any(|peer| merges.awaits_first_merge(peer));
             merges.deferred_to().any(|peer| !(in_site && cx.links.is_remote(peer))) && !is_new
         })
     }
 
-    /// Returns true if this node has never had a leader of `table`, and waits to merge with `peer`.
+    /// Returns true if this node's replica of `table` is new, so that it has never had a leader,
+    /// and is still catching up with `peer`.
     pub(super) fn awaits_first_merge(&self, table: TableId, peer: Incarnation) -> bool {
         self.tables[&table].merges.awaits_first_merge(peer)
     }
@@ -343,8 +350,8 @@ impl Leaders {
         self.tables.values().any(|state| state.election.serves())
     }
 
-    /// Returns true if the election of `table` may be waiting for a peer, or if a merge is under
-    /// way after which an election will follow.
+    /// Returns true if the election of `table` may be waiting for a peer, or if a new peer is still
+    /// catching up and will join the election afterwards.
     pub(super) fn is_electing(&self, cx: &Context<impl TableHost>, table: TableId) -> bool {
         let Some(state @ TableLeadership { election, .. }) = self.tables.get(&table) else {
             return false;
@@ -379,8 +386,9 @@ impl TableLeadership {
     /// The peers that were on another side of a network partition, and have not caught up yet.
     ///
     /// A table that is created while the cluster runs opens on one node after the other. That is no
-    /// partition, so the peers of such a table's first merges are left out. Otherwise a node would
-    /// lose its majority, and with it its clients, for a moment.
+    /// partition, so the peers that this node met before its replica of such a table opened are
+    /// left out. Otherwise the node would briefly report that it has no majority, and load
+    /// balancers would send its clients elsewhere.
     fn other_sides(&self, cx: &Context<impl TableHost>) -> impl Iterator<Item = Incarnation> {
         let TableLeadership { table, election, merges, .. } = self;
         let is_new = move |peer| merges.was_met_while_closed(peer) && cx.catalog[*table].is_late;
@@ -576,8 +584,9 @@ impl TableLeadership {
         // The table's lock may be busy, so take it only while there is a merging peer.
         if self.merges.merging().next().is_some() {
             let is_open = cx.catalog[self.table].writable;
-            // A merge does not wait for an unresponsive follower, if the election after the merge
-            // will skip that follower.
+            // Normally all nodes that share this node's leader must have a new peer's writes before
+            // that peer joins the election. Do not wait for an unresponsive follower, if that
+            // election will skip the follower anyway.
             let mut side = self.side(cx);
             let electors = side.iter().copied().chain(self.merges.merging()).collect();
             let skipped = skippable_peers(cx, self.table, &self.election, &electors);
@@ -630,8 +639,9 @@ impl TableLeadership {
         }
     }
 
-    /// Grants or withdraws this node's lease. Passes the resulting role to the table first, and
-    /// then announces the route and the lease to the peers.
+    /// Grants or withdraws this node's leader lease. First tells the table its resulting role, such
+    /// as whether it may execute requests. Only then announces the choice of a leader and the lease
+    /// to the peers.
     fn apply_lease(
         &mut self,
         cx: &mut Context<impl TableHost>,
@@ -666,7 +676,8 @@ impl TableLeadership {
 }
 
 /// Returns the unresponsive peers that an election among this node and `electors` need not wait
-/// for. The module overview explains the conditions.
+/// for. A peer is skipped only if no other leader can be executing requests behind it, and this
+/// node has all writes that it has reported. See "Skipping unresponsive peers" above.
 fn skippable_peers(
     cx: &Context<impl TableHost>,
     table: TableId,

@@ -65,13 +65,13 @@ pub(crate) struct Requests {
     queue: VecDeque<PendingRequest>,
     /// The requests that were sent at least once, by their numbers.
     open: BTreeMap<u64, PendingRequest>,
-    /// Size of the operations in `open`.
+    /// The total size of the encoded operations in `open`, in bytes.
     open_bytes: usize,
     /// Number of requests that have ever left `queue`.
     admitted: u64,
 }
 
-/// The route on which requests are sent.
+/// The chain of links on which this node sends its requests to the leader.
 #[derive(Debug)]
 struct LeaderPath {
     /// This node first, the leader last.
@@ -101,7 +101,8 @@ struct PendingRequest {
     /// current value is the number of requests sent since, which [`REQUEST_WINDOW`] limits.
     position: u64,
     stage: RequestStage,
-    /// Start of the wait for a leader, which `timeout` limits.
+    /// The time since which the request has had no usable leader. A request that waits to be sent
+    /// times out once that has lasted for `timeout`.
     leaderless: Option<Millis>,
     /// The attempts that got no reply, one for each leader. Those leaders may have executed the
     /// request.
@@ -401,8 +402,9 @@ impl Requests {
         }
     }
 
-    /// Handles the leader's reply to a probe. `serves` is true if the leader executes requests. The
-    /// reply is ignored unless `serial` is the number of this node's current route.
+    /// Handles the leader's reply to a *probe*, which asks whether the leader executes requests.
+    /// `serves` is the answer. The reply is ignored unless `serial` is the number of this node's
+    /// current route.
     pub(crate) fn on_probe_reply(&mut self, now: Millis, serial: u64, serves: bool) {
         if self.leader_path.as_ref().is_some_and(|leader_path| leader_path.serial == serial) {
             let probe_at = now.plus(NOT_READY_PROBE_INTERVAL);
@@ -452,8 +454,8 @@ impl Requests {
         }
     }
 
-    /// Ends, repeats and sends the requests that are due, and probes the leader. The cost grows
-    /// with the number of requests.
+    /// Ends, repeats and sends the requests that are due. If necessary, asks the leader whether it
+    /// executes requests. The cost grows with the number of requests.
     pub(crate) fn drive(&mut self, now: Millis, facts: &impl RequestContext, out: &mut Effects) {
         self.finish(now, facts, out);
         self.retry(now, facts, out);
