@@ -57,16 +57,17 @@ impl Precedence {
             && self.last_writer_won(other.meta.config_version, one.meta.config_version)
     }
 
-    /// Returns true if a write that is made now removes even the versions that its writer has not
-    /// seen, if they were written under `config_version`. That is the case if the policy was
-    /// `last_writer_wins` in that config or in any later one.
+    /// Returns true if a write that is made now removes an older version even if the writer has not
+    /// seen that version. `config_version` belongs to the older version, and is the number of table
+    /// alterations that its writer knew. The result is true if the policy was `last_writer_wins`
+    /// then, or at any time since.
     pub(super) fn removes_unseen(&self, config_version: u8) -> bool {
         self.last_writer_won(config_version, self.history.current())
     }
 
-    /// Returns true if a write under `config_version` can remove older versions that its writer has
-    /// not seen. That is the case if the policy was `last_writer_wins` in that config or in any
-    /// earlier one.
+    /// Returns true if a write can remove older versions that its writer has not seen.
+    /// `config_version` is the number of table alterations that the writer knew. The result is true
+    /// if the policy was `last_writer_wins` then, or at any earlier time.
     pub(super) fn removes_older(&self, config_version: u8) -> bool {
         self.last_writer_won(0, config_version)
     }

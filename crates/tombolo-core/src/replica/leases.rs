@@ -196,9 +196,9 @@ pub(crate) struct LeaseIndex {
     by_user: BTreeSet<(u64, LeaseId)>,
     /// The leases whose phase has to be computed again.
     changed: Vec<LeaseId>,
-    /// The leases that have ended or become live again, and whose keys are not all *settled* yet.
-    /// To settle a key is to publish its event, and to update the count of hidden keys. The value
-    /// is the next key to settle.
+    /// The leases that have ended or become live again, and whose keys are still being processed.
+    /// For each key, watchers must get an event, and the count of hidden keys must be updated. That
+    /// is called *settling* the key. The map's value is the lease's next key to settle.
     unsettled: BTreeMap<LeaseId, Box<[u8]>>,
     /// The processes and leases whose records readers may see. Invariant: a lease is in this set if
     /// and only if its phase is `Live`.
@@ -239,11 +239,12 @@ struct LeaseState {
     /// The number of times that the lease has become live or stopped being live. It is odd while
     /// the lease is live.
     toggles: u32,
-    /// True if a grant or a term has arrived since the phase was computed, or a record that found
-    /// no grant.
+    /// True if something new has arrived since `phase` was last computed. That is either one of the
+    /// lease's two internal records (the grant or the term), or a client's record while the grant
+    /// is missing.
     has_arrival: bool,
-    /// True if this node lacks the lease's grant, and has already requested a sync to get it. The
-    /// next renewal that arrives resets the flag.
+    /// True if this node lacks the lease's grant (the record that creates the lease), and has
+    /// already requested a sync to get it. The next renewal that arrives resets the flag.
     has_requested_grant: bool,
     /// The end of the grace period of an ended lease. Until then, its records that are not stable
     /// are not reclaimed, because a partition may have begun that nobody has noticed yet.
@@ -315,10 +316,12 @@ impl LeaseIndex {
         }
     }
 
-    /// Schedules another look at the records of all leases in the phase `Waiting`. Call this when a
-    /// reclaimed dot becomes dead. If that dot is the grant that created a lease, the lease is now
-    /// revoked, and its records can go. No stored record changes in that case, so the index would
-    /// not notice by itself.
+    /// Schedules another check of the ended leases whose records are kept for an unreachable node
+    /// (the phase `Waiting`).
+    ///
+    /// Call this when a reclaimed dot becomes dead. If that dot is the grant that created a lease,
+    /// the lease is now revoked, and its records can be freed. No stored record changes in that
+    /// case, so the index would not notice by itself.
     pub(crate) fn revisit_waiting(&mut self) {
         self.reclaiming.begin_generation();
     }
@@ -426,8 +429,8 @@ fn lease_of(key: &[u8], owner: Incarnation) -> Option<LeaseId> {
 }
 
 /// The table-wide state for freeing the records of ended leases. It says which nodes are
-/// unreachable, which lease is being freed, and which freed records may be lost. `reclaiming.rs`
-/// has the rules.
+/// unreachable, which lease is being freed, and which freed records may be lost. The rules are
+/// under "Freeing ended leases" in the overview of this module.
 #[derive(Default, Debug)]
 struct LeaseReclaiming {
     /// The time of the last contact with the *absent* nodes: members of the cluster that do not
@@ -437,13 +440,13 @@ struct LeaseReclaiming {
     /// The writes that every node is known to have. Only needed while a node is absent (see
     /// `absent_since`), and empty otherwise.
     stable: VersionVector,
-    /// Counts the events after which kept records may have become free to go: a change of
-    /// `absent_since`, `stable` or `forgotten`, or a possible revocation. A lease in the phase
-    /// `Waiting` is examined again whenever this number has grown.
+    /// A counter that grows whenever records that are kept for an unreachable node may no longer be
+    /// needed: `absent_since`, `stable` or `forgotten` has changed, or a lease may have been
+    /// revoked. Each lease with such records (the phase `Waiting`) is then examined again.
     generation: u64,
     forgotten: Vec<ForgottenNode>,
-    /// The last time at which a node was absent, or was listed in `forgotten`. `losses` is kept for
-    /// a while after this time.
+    /// The last time at which a node was unreachable, as a member (`absent_since`) or after its
+    /// removal from the membership (`forgotten`). `losses` is kept for a while after this time.
     last_absence: Millis,
     /// The current *pass*, which walks over the keys of one ended lease in short steps to free its
     /// records: the lease, and the next key.
@@ -451,12 +454,14 @@ struct LeaseReclaiming {
     /// The number of records of leases that this process has reclaimed so far, including their
     /// internal grant and term records.
     reclaims: u64,
-    /// The highest `LeaseState::last_reclaim` of all leases that were dropped from the index. A
-    /// lease that enters the index starts with this value, because it may be one of those leases.
+    /// Preserves `LeaseState::last_reclaim` for the leases that were dropped from the index: this
+    /// is the highest of their values. A lease that enters the index starts with this value,
+    /// because it may be one of the dropped leases.
     forgotten_reclaims: u64,
-    /// The latest write time among the records that were reclaimed because the grant of their lease
-    /// had not arrived. A record is written after its grant. So if a grant arrives that is newer
-    /// than this time, no record of its lease was reclaimed in that way.
+    /// The latest write time among the records that were reclaimed because the *grant*, the record
+    /// that creates their lease, had not arrived. A record is written after its grant. So if a
+    /// grant arrives that is newer than this time, no record of its lease was reclaimed in that
+    /// way.
     latest_record_without_grant: Millis,
     /// The *loss notes*: the lease and dot of each record that was reclaimed although the other
     /// side of a partition may lack it. If the lease becomes live again without the record, the
@@ -487,8 +492,9 @@ enum NoteAge {
 }
 
 impl LeaseReclaiming {
-    /// Makes all leases in the phase `Waiting` due for another pass over their records, to see
-    /// which records can be freed now. A pass that is under way starts again.
+    /// Schedules another check of all ended leases whose records are kept for an unreachable node
+    /// (the phase `Waiting`), to see which records can be freed now. A check that is under way
+    /// starts again.
     fn begin_generation(&mut self) {
         self.generation += 1;
         self.pass = None;
@@ -498,9 +504,9 @@ impl LeaseReclaiming {
         self.pass.take_if(|(visited, _)| *visited == id);
     }
 
-    /// Notes that the record `dot` of the lease `id` may be lost, as far as [`MAX_RECORD_NOTES`]
-    /// and [`MAX_NOTES`] allow. If the record has a note already, `age` replaces only the state
-    /// [`NoteAge::Provisional`].
+    /// Adds a *loss note*: remembers that the freed record `dot` of the lease `id` may exist on no
+    /// other node. [`MAX_RECORD_NOTES`] and [`MAX_NOTES`] limit the number of notes. If the record
+    /// has a note already, that note keeps its state, unless the state is [`NoteAge::Provisional`].
     fn add_loss(&mut self, id: LeaseId, dot: Dot, age: NoteAge) {
         let fits = |dot, limit| self.losses.len() < limit || self.losses.contains_key(&(id, dot));
         let dot = if fits(dot, MAX_RECORD_NOTES) { dot } else { any_record(id) };
@@ -514,8 +520,8 @@ impl LeaseReclaiming {
         }
     }
 
-    /// Drops the loss notes of the lease `id` that were made only in case of an unnoticed
-    /// partition. Call this when the lease's grace period is over.
+    /// Forgets those possibly lost records of the lease `id` that were noted only in case a
+    /// partition had begun unnoticed. Call this once such a partition would have been noticed.
     fn drop_provisional_losses(&mut self, id: LeaseId) {
         let is_provisional = |dot: &Dot| self.losses[&(id, *dot)] == NoteAge::Provisional;
         let dots: Vec<Dot> = self.losses_of(id).filter(is_provisional).collect();
@@ -625,10 +631,10 @@ impl<S: Store> Replica<S> {
             _ if state.records + state.bookkeeping == 0 => (LeasePhase::Freed, now.0),
             (None, _) if is_revoked => (LeasePhase::Revoked, 0),
             (None, LeasePhase::Freeing | LeasePhase::Waiting) if !has_arrival => unchanged,
-            // The lease stays `Incomplete`, and keeps its place in the queue. But if
-            // `wait_for_end_of_term` has moved that place into the future, the lease is due again
-            // from now. An `order` of 0 means that the lease is new to the index, and has no place
-            // yet, so the next arm handles it.
+            // The lease is still incomplete, so it keeps its place in the queue (`order`). If
+            // `wait_for_end_of_term` had postponed the lease to a future time, move it back to now.
+            // A lease with an `order` of 0 is new to the index and has no place yet, so the next
+            // arm handles it.
             (_, LeasePhase::Incomplete) if state.order > 0 => (state.phase, state.order.min(now.0)),
             _ => (LeasePhase::Incomplete, now.0),
         };
@@ -639,8 +645,9 @@ impl<S: Store> Replica<S> {
         has_toggled
     }
 
-    /// Reads a lease from the store. Returns the lease, or `None` if its grant is missing, and the
-    /// time at which its latest renewal ends.
+    /// Reads a lease from its two internal records in the store. Returns the lease, or `None` if
+    /// the grant, the record that creates it, is missing. Also returns the time at which the latest
+    /// renewal ends.
     fn read_lease(&self, id: LeaseId) -> (Option<ClientLease>, Millis) {
         let entries = |key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>)| {
             self.store.entries(key, &mut |entry| {
@@ -696,9 +703,9 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// The leases of one key that have ended or become live again since [`Replica::settle_key`] last
-/// processed the key, by their owner ids. The value is true if the lease was live at that earlier
-/// call.
+/// Those leases of one key that have ended or become live again, without the key's watchers having
+/// been told yet. [`Replica::settle_key`] returns this map. It maps the owner id of each lease to
+/// whether the lease was live before.
 pub type ToggledLeases = BTreeMap<Incarnation, bool>;
 
 /// Showing readers and watchers that leases have ended or returned.
@@ -732,7 +739,8 @@ impl<S: Store> Replica<S> {
         !self.owners.leases.unsettled.is_empty()
     }
 
-    /// Returns false if `owner` is a lease that has ended or become live again, and
+    /// Returns true if watchers and the count of hidden keys are up to date about `key` and its
+    /// `owner`. That is false only if `owner` is a lease that has ended or become live again, and
     /// [`Replica::settle_key`] has not processed `key` since then.
     pub fn is_key_settled(&self, key: &[u8], owner: Incarnation) -> bool {
         let index = &self.owners.leases;
@@ -741,10 +749,10 @@ impl<S: Store> Replica<S> {
         found.is_none_or(|(indexed, state)| indexed.settled_toggles == state.toggles)
     }
 
-    /// Returns the next key that may still need [`Replica::settle_key`], because its lease has
-    /// ended or become live again. The key belongs to `lease`, or to any lease if `lease` is
-    /// `None`. The caller must settle the key, and call [`Replica::show_hidden_keys`] after the
-    /// last key.
+    /// Returns the next key whose lease has ended or become live again, and whose watchers may not
+    /// have been told yet. The key belongs to `lease`, or to any lease if `lease` is `None`. The
+    /// caller must pass the key to [`Replica::settle_key`], and call [`Replica::show_hidden_keys`]
+    /// after the last key.
     pub fn take_unsettled_key(&mut self, lease: Option<LeaseId>) -> Option<Box<[u8]>> {
         let index = &mut self.owners.leases;
         loop {
@@ -857,9 +865,9 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// Records of ended leases are kept for a node that lacks them and may still renew the lease. If
-/// more records than this are kept, they are no longer kept for *forgotten* nodes, which were
-/// removed from the membership.
+/// The limit for the records of ended leases that are kept because an unreachable node lacks them
+/// and may still renew the lease. Above this number, records are kept only for nodes that are still
+/// members of the cluster.
 const MAX_WAITING_RECORDS: usize = 32_768;
 
 /// The maximum number of *loss notes* that name one record each. A loss note remembers a freed
@@ -881,7 +889,7 @@ impl LeaseState {
     }
 }
 
-/// Choosing the next lease, and visiting its entries.
+/// Choosing the next ended lease to free, and finding its records.
 impl<S: Store> Replica<S> {
     /// Sets the nodes that may be renewing leases on another side of a partition. See
     /// [`Table::set_absent_nodes`](crate::Table::set_absent_nodes). `stable` has the writes that
@@ -900,9 +908,9 @@ impl<S: Store> Replica<S> {
             reclaiming.begin_generation();
         }
         if reclaiming.forgotten != forgotten {
-            // Drop the loss notes whose records were restored or deleted meanwhile. Notes do not
-            // age while any node is forgotten, so otherwise each node that never returns would
-            // leave its notes here for ever.
+            // Drop the notes about possibly lost records that were restored or deleted meanwhile.
+            // Notes never expire while `forgotten` lists a node. So without this step, a node that
+            // never returns would leave its notes here for ever.
             reclaiming.losses.retain(|(id, dot), _| may_be_missing(&self.reclaimed, *id, *dot));
         }
         reclaiming.absent_since = absent_since;
@@ -949,8 +957,8 @@ impl<S: Store> Replica<S> {
     }
 
     /// Returns an ended lease whose records are due to be examined and, if possible, freed. A lease
-    /// whose examination is under way comes first. Under memory pressure, all leases in the phases
-    /// `Freeing` and `Waiting` are due.
+    /// whose examination is under way comes first. Under memory pressure, a lease is due even if
+    /// its records would normally be kept longer for other nodes.
     pub fn next_lease_to_free(&self, is_under_pressure: bool) -> Option<LeaseId> {
         let index = &self.owners.leases;
         let unless_under_pressure =
@@ -980,8 +988,9 @@ impl<S: Store> Replica<S> {
         requests
     }
 
-    /// Postpones freeing a lease whose grant is missing, until the end of its *term*, the record
-    /// that the last renewal wrote. Returns false if the term is already over.
+    /// Postpones freeing a lease that lacks its *grant*, the record that creates it, until the
+    /// lease's last renewal has run out. Returns false if that has already happened. The record
+    /// that a renewal writes is the lease's *term*.
     ///
     /// A running term must not be reclaimed, because it has replaced an older term that other nodes
     /// may still rely on. For example, node A has the grant and the term `t1`. Node B has lost the
@@ -1016,9 +1025,10 @@ impl<S: Store> Replica<S> {
         found
     }
 
-    /// Returns the lease's records under its next `limit` keys, and the key that follows them. The
-    /// keys begin where [`Replica::continue_lease_pass`] has left off for this lease, or else at
-    /// the lease's first key.
+    /// Returns the next portion of a lease's records, for the scan that frees them: the records
+    /// under at most `limit` keys, and the key that follows those. The scan continues at the key
+    /// that [`Replica::continue_lease_pass`] has stored for this lease, or else begins at the
+    /// lease's first key.
     pub fn lease_records(&self, id: LeaseId, limit: usize) -> (LeaseEntries, Option<Box<[u8]>>) {
         let index = &self.owners.leases;
         let pass = index.reclaiming.pass.as_ref().filter(|(visited, _)| *visited == id);
@@ -1121,7 +1131,7 @@ impl<S: Store> Replica<S> {
     }
 }
 
-/// Reclaiming and restoring single entries.
+/// Reclaiming and restoring single records of a lease.
 impl<S: Store> Replica<S> {
     /// Returns true if the lease is known to be revoked for good: its *grant*, the record that
     /// created the lease, was deleted and not merely reclaimed.
@@ -1235,7 +1245,7 @@ fn may_be_missing(reclaimed: &ReclaimedDots, id: LeaseId, dot: Dot) -> bool {
     if dot == any_record(id) { !reclaimed.is_empty() } else { reclaimed.contains(dot) }
 }
 
-/// Loss notes.
+/// Notes about freed records of leases that may exist on no other node.
 impl<S: Store> Replica<S> {
     /// Notes that the record `dot` of a lease is being reclaimed before it is stable, so that it
     /// may be lost if a partition has begun unnoticed. The note is only provisional: it is dropped

@@ -115,10 +115,11 @@ use delta::{PendingWrites, RemovedVersion};
 use last_writer_wins::{Precedence, Tombstones};
 use owners::{KeyGroups, Owners};
 
-/// The records of one table, and the counters and sets that are derived from them.
+/// The records of one table, and the counters and sets that are computed from them.
 ///
-/// Invariant: outside of a direct transaction (see `delta.rs`), a dot is live in `origins` if and
-/// only if `store` has its version, and `keys` is the number of records with a value.
+/// Invariant: a dot is live in `origins` if and only if `store` has its version, and `keys` is the
+/// number of records with a value. The exception is a *direct* transaction, which edits the store
+/// at once, but updates `origins` and `keys` only at its commit (see `delta.rs`).
 pub struct Replica<S> {
     me: Incarnation,
     store: S,
@@ -165,8 +166,8 @@ pub struct Replica<S> {
     /// True if records, their owners or `seen` have changed since [`Replica::take_dirty`].
     is_dirty: bool,
     delta: Delta,
-    /// The kind of the current batch, from [`Replica::begin`] to [`Replica::commit`]. The writes of
-    /// a direct transaction are listed in `pending` until its commit.
+    /// The kind of the current *batch*: the changes from [`Replica::begin`] to [`Replica::commit`],
+    /// which readers see at once. `None` outside of a batch.
     batch: Option<BatchKind>,
     pending: PendingWrites,
 }
@@ -308,8 +309,8 @@ impl<S: Store> Replica<S> {
         self.expired
     }
 
-    /// Returns the current cluster time (the time on which most nodes agree), as a caller last
-    /// passed it in.
+    /// Returns the current cluster time (the time on which most nodes agree). The replica reads no
+    /// clock, so this is the value that a caller last passed in.
     pub fn time(&self) -> Millis {
         self.time
     }
@@ -319,7 +320,8 @@ impl<S: Store> Replica<S> {
         self.time = time;
     }
 
-    /// The highest timestamp given out or observed.
+    /// The highest HLC timestamp that this replica has given to a write, or has seen from another
+    /// node.
     pub fn last_timestamp(&self) -> Timestamp {
         self.clock.last()
     }
@@ -340,8 +342,8 @@ impl<S: Store> Replica<S> {
         self.origins.advance(origin, seq);
     }
 
-    /// Resets the clock and the `seen` of `origin`, so that a strict table can install a snapshot.
-    /// Live versions stay.
+    /// Resets the HLC and the `seen` of `origin`, so that a strict table can install a Raft
+    /// snapshot, which may be older than the table's content. The stored versions stay.
     pub fn rewind(&mut self, origin: Incarnation) {
         self.clock = Default::default();
         self.origins.rewind(origin);
@@ -389,7 +391,8 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Returns true if the records reflect exactly the writes that `seen` covers.
+    /// Returns true if the records reflect exactly the writes that `seen` covers, so that readers
+    /// see only complete transactions. This is false, for example, in the middle of a large sync.
     pub fn is_consistent(&self) -> bool {
         self.high_water_mark.is_covered(&self.origins)
     }
@@ -411,9 +414,11 @@ impl<S: Store> Replica<S> {
         self.store.show_catching_up(false);
     }
 
-    /// Ends the state *catching up* (rule "Catching up") if there is nothing left to wait for.
-    /// `expects_more` is true while a missing write may still arrive. Once it has been false for
-    /// `idle_timeout` milliseconds, this function drops the high-water mark, and returns true.
+    /// Ends the state *catching up*, in which readers may see part of a transaction, if there is
+    /// nothing left to wait for (rule "Catching up"). Returns true if the state ends now.
+    ///
+    /// `expects_more` is true while a missing write may still arrive. The state ends once
+    /// `expects_more` has been false for `idle_timeout` milliseconds.
     pub fn drop_high_water_mark_when_idle(
         &mut self,
         expects_more: bool,
@@ -427,7 +432,7 @@ impl<S: Store> Replica<S> {
         ends
     }
 
-    /// Number of times that [`Replica::claim`] has advanced `seen`.
+    /// The number of times that the end of a sync has advanced `seen`, by [`Replica::claim`].
     pub fn claims(&self) -> u64 {
         self.claims
     }
@@ -458,9 +463,10 @@ impl<S: Store> Replica<S> {
     #[inline]
     pub fn begin(&mut self, kind: BatchKind) {
         self.batch = Some(kind);
-        // A `Short` batch edits collections in place and makes readers wait. A `Long` batch edits
-        // copies of the collections, so no reader waits. A table without collections has nothing to
-        // copy, so there `Long` is just as cheap as `Short`, and is used instead.
+        // Choose how the store hides the unfinished batch from readers. A `Short` batch edits
+        // collections in place, and makes readers wait. A `Long` batch edits copies of the
+        // collections, so no reader waits. A table without collections has nothing to copy, so it
+        // always uses `Long`.
         let must_not_block = kind == BatchKind::Short && !self.has_collections;
         self.store.begin(if must_not_block { BatchKind::Long } else { kind });
     }
@@ -525,8 +531,9 @@ impl<S: Store> Replica<S> {
         self.remembers_deletes_of(self.config_version())
     }
 
-    /// Returns true if a delete leaves a tombstone when it is written under `config_version`, that
-    /// is, after so many alterations of the table's config.
+    /// Returns true if a delete leaves a tombstone when its writer knows `config_version`
+    /// alterations of the table. That is the case if the policy was `last_writer_wins` at any time
+    /// up to that alteration.
     pub(crate) fn remembers_deletes_of(&self, config_version: u8) -> bool {
         self.precedence.removes_older(config_version)
     }
@@ -542,9 +549,9 @@ impl<S: Store> Replica<S> {
     /// Removes the versions `replaces` from `key`, and adds `new` unless `new` is stored already or
     /// its dot is dead. Readers see both changes at once.
     ///
-    /// `exact` is true if `replaces` are exactly the dots that the writer of `new` had seen, as in
-    /// an op but not in a sync. If `new` resolves a conflict, the conflict log records the replaced
-    /// siblings as resolved only when `exact` is true.
+    /// `exact` is true if the writer of `new` had seen all versions in `replaces`. An op says so,
+    /// but a sync does not. The flag only affects the conflict log: if `new` resolves a conflict,
+    /// the log names `new` as the resolution of the replaced siblings only when `exact` is true.
     pub fn merge(&mut self, key: &[u8], replaces: &[Dot], new: Option<EntryRef<'_>>, exact: bool) {
         self.admit(key, replaces, new.filter(|version| !self.origins.refuses(version.dot)), exact);
     }
@@ -773,7 +780,8 @@ impl<S: Store> Replica<S> {
                 kept += usize::from(mine.value.is_some());
             }
         });
-        // Repair only dots that `seen` covers. An ordinary sync brings the others.
+        // Repair the version only if `seen` covers its dot. Otherwise an ordinary sync will send
+        // the version anyway.
         let is_seen = theirs.dot.seq <= self.origins.seen(theirs.dot.origin);
         if let Some(mine) = worse.filter(|_| is_seen) {
             self.delta.remove(mine);
@@ -848,7 +856,7 @@ impl EarliestExpiry {
     }
 }
 
-/// Sweeping: the removal of expired values.
+/// Finding and removing expired values.
 impl<S: Store> Replica<S> {
     /// Returns true if [`Replica::sweep`] may find records to remove, now or later: values with a
     /// TTL, or records of a process that a restart has replaced.
@@ -923,8 +931,8 @@ impl<S: Store> Replica<S> {
             return;
         }
         self.is_dirty = true;
-        // Do not use `substitute`, which would mark the dot as dead. The dot must stay live as a
-        // tombstone, and only loses its value.
+        // Replace the value by the tombstone directly. The usual way, `substitute`, would mark the
+        // dot as dead, but the dot must stay live, because the tombstone has the same dot.
         self.delta.remove(RemovedVersion {
             fingerprint: Some(fingerprint),
             ..RemovedVersion::of(key, &tombstone.as_ref())
@@ -947,9 +955,12 @@ impl<S: Store> Replica<S> {
 /// Deferring expiry. After a pause of the process, TTL updates may still wait in its sockets, so
 /// values that look expired may not be. See the overview of this module.
 impl<S: Store> Replica<S> {
-    /// Begins or ends a *deferral*, during which no further value is published or removed as
-    /// expired, because this node may have missed TTL updates. Call this before
-    /// [`Replica::set_time`], so that a new deferral holds expiry at the time before the pause.
+    /// Begins or ends a *deferral*. During a deferral, this node may have missed TTL updates, for
+    /// example because its process was suspended. So it neither removes further expired values, nor
+    /// tells watchers that they have expired.
+    ///
+    /// Call this before [`Replica::set_time`], so that a new deferral starts from the last time
+    /// before the suspension.
     #[inline]
     pub fn defer_expiries(&mut self, defers: bool) {
         self.deferral = defers.then(|| self.deferral.unwrap_or(Deferral::new(self.time)));
@@ -979,9 +990,11 @@ impl<S: Store> Replica<S> {
     }
 
     /// Call this before applying a write that was made at the time `written`, and call
-    /// [`Replica::end_change`] afterwards. While expiries are deferred, the values of the write's
-    /// key then count as expired up to `written`, so that watchers get the expiry of the old value
-    /// before the write.
+    /// [`Replica::end_change`] afterwards.
+    ///
+    /// This matters only while expiries are held back ([`Replica::defer_expiries`]). Suppose that
+    /// `k` expired at second 5, and was written again at second 6. Watchers must get the expiry
+    /// before that write. So the values of this one key count as expired up to `written`.
     #[inline]
     pub fn begin_change(&mut self, written: Millis) {
         if let Some(deferral) = &mut self.deferral {
@@ -1012,9 +1025,9 @@ impl<S: Store> Replica<S> {
     /// Counts a [skip](Replica::skips), a change that watchers may have missed, if a sync may have
     /// passed over an expiry of `key`.
     ///
-    /// This happens while expiries are deferred, when the sync brings the value `new`, which was
-    /// written after the expiry time of the current value of `key`. The sync does not show whether
-    /// the key expired before that write, or had its TTL extended.
+    /// For example, this node was suspended and holds back expiries. Its value of `key` was due to
+    /// expire at second 5, and the sync brings the value `new`, written at second 6. The sync does
+    /// not show whether the key expired in between, or had its TTL extended.
     pub fn note_unproved_expiry(&mut self, key: &[u8], new: &EntryRef<'_>) {
         let Some(deferral) = self.deferral else { return };
         let mut is_unproved = false;
@@ -1041,13 +1054,15 @@ impl Deferral {
         Deferral { since, change: since }
     }
 
-    /// The time up to which a deadline has certainly passed without a TTL update.
+    /// The time up to which values have certainly expired. A value with a later expiry time may
+    /// have a TTL update that this node has not applied yet.
     fn expiry_time(self) -> Millis {
         self.since
     }
 
-    /// The time up to which a deadline of the key that is being changed has certainly passed. While
-    /// a write is applied, this may be later than [`Deferral::expiry_time`].
+    /// The time up to which the values of the key that is being changed have certainly expired.
+    /// While a write is applied, this may be the time of that write, and so be later than
+    /// [`Deferral::expiry_time`].
     fn change_time(self) -> Millis {
         self.change
     }
@@ -1073,8 +1088,8 @@ impl Deferral {
         if follows_known_writes { written } else { written.min(self.since) }
     }
 
-    /// Returns true if the value `old` may have expired unnoticed: its expiry time lies between the
-    /// start of the deferral and the time at which `new` was written.
+    /// Returns true if the value `old` may have expired without watchers being told: its expiry
+    /// time is after this node began to hold back expiries, and no later than the write of `new`.
     fn may_have_expired(self, old: &EntryRef<'_>, new: &EntryRef<'_>) -> bool {
         let is_deferred = |at: Millis| self.since < at && at <= new.timestamp.millis();
         old.value.is_some() && old.expires.is_some_and(is_deferred)
@@ -1115,8 +1130,9 @@ impl HighWaterMark {
         !self.ahead.is_empty()
     }
 
-    /// Returns true if the table is catching up, and no missing write could arrive during the last
-    /// `idle_timeout` milliseconds. `expects_more` is true if a missing write can arrive now.
+    /// Returns true if the table has waited in vain for its missing writes: the mark is set, and
+    /// `expects_more` has been false for `idle_timeout` milliseconds. `expects_more` says whether a
+    /// missing write can still arrive.
     fn is_idle_for(&mut self, expects_more: bool, now: Millis, idle_timeout: u64) -> bool {
         if expects_more || !self.is_catching_up() {
             self.idle_since = None;
@@ -1132,11 +1148,13 @@ impl HighWaterMark {
 #[derive(Default, Debug)]
 struct Dependencies {
     leads: bool,
-    /// True if the next op depends on all of `seen`.
+    /// True if the next op must name all writes that `seen` covers as its dependencies, for example
+    /// because this process has just become the leader.
     is_due: bool,
     /// Further writes that the next op depends on.
     required: VersionVector,
-    /// The writes that earlier ops have named.
+    /// The writes that earlier ops of this process have listed as dependencies. Later ops need not
+    /// list them again.
     named: VersionVector,
     /// The dependencies of the last op.
     after: Vec<Dot>,

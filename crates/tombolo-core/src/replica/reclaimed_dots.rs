@@ -29,8 +29,9 @@ pub struct ReclaimedDots {
     /// Dots that are older than those in `aging`. They stay restorable, because a disconnected node
     /// may still have their records.
     kept: Dots,
-    /// The dots that were in `kept` when that set exceeded its memory budget. They are dropped once
-    /// a write after `retired_at` has been reclaimed and is stable.
+    /// The dots that were in `kept` when that set exceeded its memory budget, and that are about to
+    /// be dropped. [`ReclaimedDots::rotate`] drops them once a write that is newer than
+    /// `retired_at` has been reclaimed too, and is stable.
     retiring: Dots,
     /// `seen` at the time when `retiring` was filled.
     retired_at: VersionVector,
@@ -131,9 +132,12 @@ impl ReclaimedDots {
         self.is_possibly_shared = true;
     }
 
-    /// Rotates the generations: `fresh` becomes `aging`. The dots that were `aging` move to `kept`
-    /// if a disconnected node may have them, and become dead otherwise. Returns the number of kept
-    /// dots that were dropped because they took more than `budget` bytes.
+    /// Ages the dots by one step: those in `fresh` move to `aging`. The dots that were in `aging`
+    /// move to `kept` if a disconnected node may have their records. Otherwise they are dropped, so
+    /// that no sync can restore their records any more.
+    ///
+    /// `budget` is the memory limit of `kept`, in bytes. Returns the number of dots that were
+    /// dropped now because they had exceeded that limit.
     pub fn rotate(&mut self, seen: VersionVector, stable: &VersionVector, budget: usize) -> u64 {
         if mem::take(&mut self.is_possibly_shared) {
             self.shared.clone_from(&seen);
@@ -147,9 +151,9 @@ impl ReclaimedDots {
         let dropped =
             if aged.iter().any(follows) { mem::take(&mut self.retiring) } else { Dots::new() };
         for (origin, mut dots) in aged {
-            // Keep the dots that `shared` covers. Also keep the dots beyond `seen`: they came with
-            // a sync that broke off, so their sender has lost its link and may still have the
-            // records.
+            // Keep the dots whose records a disconnected node may have. These are the dots that
+            // `shared` covers, and also the dots beyond `seen`. The latter came with a sync that
+            // broke off, so their sender has lost its link.
             let shared = self.shared.seq_of(origin);
             let seen = seen.seq_of(origin);
             if shared < seen {

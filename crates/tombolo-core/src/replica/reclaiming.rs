@@ -89,9 +89,9 @@ impl<S: Store> Replica<S> {
     /// extended beyond `time`.
     pub fn keeps(&self, key: &[u8], entry: &EntryRef<'_>, time: Millis, by: Reclaimer<'_>) -> bool {
         if let Some(id) = LeaseId::of_entry(entry) {
-            // The entry belongs to a client lease. Keep it while this node has the lease's grant,
-            // the record that creates the lease. Do so even if the lease has run out, because a
-            // lease may time out and be renewed during one sync.
+            // The entry belongs to a client lease. Keep the entry while this node has the lease's
+            // grant, the record that creates the lease. Do so even if the lease has run out,
+            // because a lease may time out and be renewed during one sync.
             return self.lease(id).is_some_and(|lease| {
                 let awaits_grant = lease.phase == LeasePhase::Incomplete;
                 let is_requester = matches!(by, Reclaimer::ThisNode | Reclaimer::Requester(_));
@@ -121,8 +121,9 @@ impl<S: Store> Replica<S> {
             || self.store.range_tombstones().contains(key)
     }
 
-    /// Applies [`Replica::keeps`] to the stored version `dot` of `key`. Returns `None` if there is
-    /// no such version.
+    /// Returns true if this node should keep its stored version `dot` of `key`, although the node
+    /// `by` has reclaimed that version (see [`Replica::keeps`]). Returns `None` if the version is
+    /// not stored.
     pub fn keeps_stored(
         &self,
         key: &[u8],
@@ -177,10 +178,11 @@ impl<S: Store> Replica<S> {
             if !dot.is_in(&end.reclaimed) {
                 has_dead |= self.reclaimed.remove(dot);
             }
-            // Note the dot as removed here too, unless it is still live. A value that is still live
-            // at this point was only reclaimed on the responder, and stays. A live tombstone stays
-            // as well, but its dot is noted: a node that syncs from this node later may still have
-            // the version as a value, and must remove that value.
+            // The responder has removed this dot. Remember that here too, so that the version is
+            // refused if it arrives later. Skip a value that is still live here: the responder has
+            // only reclaimed it, and it stays. But do remember the dot of a live tombstone. A node
+            // that syncs from this node later may still have that version as a value, and must
+            // remove the value.
             let is_tombstone =
                 self.tombstones.of(dot.origin).is_some_and(|it| it.contains(dot.seq));
             if !self.origins.is_live(dot) || is_tombstone && !dot.is_in(&end.reclaimed) {

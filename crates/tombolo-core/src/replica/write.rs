@@ -36,7 +36,8 @@ pub struct LocalWrite<'a> {
     pub dot: Dot,
     /// The timestamp of the write.
     pub timestamp: Timestamp,
-    /// The config version, owner and other metadata of the write.
+    /// The metadata of the write, such as its owner and the number of table alterations that the
+    /// writer knew.
     pub meta: WriteMeta,
     /// Expiry time of the value.
     pub expires: Option<Millis>,
@@ -186,8 +187,8 @@ impl<S: Store> Replica<S> {
     }
 
     /// Returns true if a write can remove the old versions in a single pass, without inspecting
-    /// them first. That requires a table without `owner_down=hide`, where a write must keep the
-    /// versions of owners that are down, and without watchers, which need the old values.
+    /// them first. Two features prevent that. With `owner_down=hide`, a write must keep the
+    /// versions of owners that are down. And watchers need the old values.
     #[inline]
     fn can_write_in_one_pass(&self) -> bool {
         !self.owners.are_watched() && !self.delta.is_recording()
@@ -303,8 +304,9 @@ impl<S: Store> Replica<S> {
         let mut meant = None;
         let protected = match change {
             Change::Reclaim { .. } => self.store.winner_of(record.encoded),
-            // A counter shard may have a *reset* as its sibling, by which a `DEL` or `SET` has
-            // cancelled the shard's earlier increments. Keep the reset, so that it does not expire
+            // A counter shard is one node's part of a counter. It may have a *reset* as its
+            // sibling: a version by which a `DEL` or `SET` has cancelled the shard's earlier
+            // increments. A TTL update must not replace the reset, or the reset would expire
             // together with later increments.
             Change::UpdateTtl { value, .. } => self.store.reset_beside(record.encoded, value),
             _ => None,
@@ -335,9 +337,10 @@ impl<S: Store> Replica<S> {
         });
         let newest = meant.map(|(_, original, _)| original);
         let config_version = match (change, meant) {
-            // Keep the config version of the value. A write under a later config version always
-            // wins, so these changes would otherwise beat concurrent writes that have replaced the
-            // value.
+            // A TTL update or a weak delete takes over the config version (the number of table
+            // alterations) of the value that it refers to. A write with a higher config version
+            // always wins. So with the current number, these changes could beat a concurrent write
+            // that has replaced the value.
             (Change::UpdateTtl { .. } | Change::WeakDelete, Some((.., of_value))) => of_value,
             _ => precedence.config_version(),
         };
@@ -437,7 +440,8 @@ impl<S: Store> Replica<S> {
         self.dependencies.on_claim();
     }
 
-    /// Lets this node's next op depend on `writes`, as far as `seen` covers them.
+    /// Makes peers apply this node's next op only after `writes`. Writes that this node's own
+    /// `seen` does not cover are ignored.
     pub fn depend_on(&mut self, writes: &VersionVector) {
         self.dependencies.require(writes);
     }
@@ -498,8 +502,8 @@ impl<S: Store> Replica<S> {
         let meta =
             WriteMeta { config_version: self.config_version(), owner, ..WriteMeta::default() };
         // Use the pages only if they were built with this origin and this metadata. A table with
-        // watchers or leases refuses pages too, because it must read each record right before the
-        // record changes.
+        // watchers or leases cannot take entire pages either, because it must read each record
+        // right before the record changes.
         if built.origin != self.me || built.meta != meta || !self.allows_direct() {
             return 0;
         }

@@ -77,7 +77,7 @@ impl Preview {
     }
 }
 
-/// A sync response that is being turned into a preview.
+/// Reads a sync response, and counts what merging it would change. It changes nothing itself.
 #[derive(Default)]
 pub(super) struct PreviewSink {
     preview: Preview,
@@ -92,7 +92,8 @@ impl PreviewSink {
         self.preview
     }
 
-    /// Counts the keys of a chunk. `seen` is what the responder had seen when it read the chunk.
+    /// Counts the keys that `chunk`, one message of the sync response, would add, update, delete or
+    /// put in conflict. `seen` is what the responding node had seen when it read the chunk.
     pub(super) fn on_chunk<S: Store>(
         &mut self,
         replica: &Replica<S>,
@@ -193,8 +194,8 @@ pub(super) struct Overriding {
     /// The versions that only the other side has. Each is kept until it is overwritten, and then
     /// goes into the conflict log.
     exclusive: BTreeMap<Dot, Entry>,
-    /// The peers that are being overridden, each with the sequence number up to which this node had
-    /// seen its writes when the override began.
+    /// The peers on the losing side whose changes are being overwritten. The number says up to
+    /// which sequence number this node had seen the peer's writes when the overwriting began.
     peers: BTreeMap<Incarnation, u64>,
 }
 
@@ -221,8 +222,8 @@ impl Overriding {
         }
     }
 
-    /// Returns the keys of a chunk with versions that this node has never had, and so must
-    /// overwrite.
+    /// Returns those keys of a sync response's `chunk` that the losing side has written: they have
+    /// versions that this node has never had. The caller must overwrite these keys.
     pub(super) fn on_chunk<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -267,8 +268,8 @@ impl Overriding {
         exclusive: &[Dot],
     ) -> Option<(LocalWrite<'c>, Option<Entry>)> {
         let replica = content.replica();
-        // The other side's writes after the start of the override stay, as ordinary concurrent
-        // writes.
+        // Do not overwrite what the other side has written after this node began to overwrite its
+        // changes. Those writes stay, as ordinary concurrent writes.
         let is_later = |dot: Dot| self.peers.get(&dot.origin).is_some_and(|seen| dot.seq > *seen);
         let mut mine = replica.visible(key, now);
         mine.retain(|entry| !is_later(entry.dot));

@@ -120,8 +120,9 @@ impl Growth {
         let before = self.bytes.max(0) as u64;
         let mut structure = 0;
         let stays = |dot: Dot| dot.is_in(reclaimed) || dot.is_in(&chunk.reclaimed);
-        // A version that the responder knows and does not list frees memory. Only this chunk's
-        // pending removals are considered. Missing those of earlier chunks can only overestimate
+        // A local version frees its memory if the responder has seen or removed the dot, and does
+        // not list it as live. Of the removals that the responder's `seen` does not cover, only
+        // those in this chunk are known here. Missing those of earlier chunks can only overestimate
         // the growth.
         let was_known = |dot: Dot| seen.covers(dot) || dot.is_in(&chunk.pending_removals);
         let add = &mut |_: &[u8], bytes| structure += bytes;
@@ -176,7 +177,9 @@ pub struct MemoryNeed {
     pub has_merged: bool,
 }
 
-/// A sync response that is being measured.
+/// Measures how much memory merging a sync response would need, without storing its records.
+/// Afterwards it can *prune*: make room for the merge by removing the local records that are dead
+/// on the responder.
 #[derive(Default)]
 pub(super) struct SizeEstimate {
     bytes: i64,
@@ -200,12 +203,13 @@ pub(super) struct SizeEstimate {
     /// collection that gets new ones. They are not removed ahead of the merge, because readers
     /// would find the key missing until its new value arrives.
     protected: Dots,
-    /// The dots that were live here when the first chunk was measured. Only these may be removed
-    /// ahead of the merge. Another peer may have sent a later version after the chunk with its key
-    /// had passed, so `protected` would wrongly lack it.
+    /// The dots that were live here when the first chunk was measured. Only these may be removed to
+    /// make room for the merge. A version that another peer has sent since then is not safe to
+    /// remove: the chunk with its key may have passed already, so `protected` may wrongly lack the
+    /// version.
     present: Option<Dots>,
-    /// All writes of which the response may contain a part. Removing dead records applies parts of
-    /// them, so the table is then catching up until `seen` covers these writes.
+    /// All writes whose effects the response may contain. Removing dead records applies parts of
+    /// these writes, so readers may then see part of a transaction until `seen` covers them.
     high_water_mark: VersionVector,
     /// The last TTL record of the response so far.
     last_ttl_record: Option<Box<[u8]>>,
@@ -375,8 +379,8 @@ impl SizeEstimate {
             || self.pass == EstimatePass::PruningTtlRecords
                 && !store.hides_elements(&dead.key, time);
         if is_free && !content.replica().awaits_elements(&dead.key) {
-            // This removal may be part of a transaction, so mark the table as catching up. `prune`
-            // has done so too, but that state may have ended meanwhile.
+            // This removal may be only a part of a transaction, so mark the table as incomplete
+            // (catching up). `prune` has done so too, but the mark may have been dropped meanwhile.
             content.replica_mut().raise_high_water_mark(self.high_water_mark.iter());
             merge::remove(content, dead, seen, end);
         }

@@ -56,17 +56,20 @@ pub struct SyncReport {
     pub conflicts: u64,
 }
 
-/// A sync response that is being merged.
+/// Merges the messages of one sync response into the table. A small response is buffered, and
+/// merged in one step at its end. A large response is merged as it arrives.
 #[derive(Default)]
 pub(super) struct MergeSink {
     /// True if the response also has records that this table already has, in order to repair
     /// damaged ones.
     repairs: bool,
-    /// How many entries of client leases this node had reclaimed when it requested the sync
-    /// ([`Replica::lease_reclaims`]). The response may lack an entry that was reclaimed later.
+    /// The value of the counter [`Replica::lease_reclaims`] when this node requested the sync. If
+    /// this node has reclaimed a record of a client lease after that, the request did not ask for
+    /// the record, so the response may lack it.
     lease_reclaims: u64,
-    /// The grant records of client leases that this node had reclaimed, and that the response has
-    /// brought back. They wait here until the end: see [`MergeSink::restore_grants`].
+    /// The client leases that this node had reclaimed and the response has brought back, each with
+    /// its *grant*, the record that creates the lease. The grants are stored only at the end of the
+    /// response: see [`MergeSink::restore_grants`].
     grants: Vec<(LeaseId, Entry)>,
     /// The dots that the responder has reclaimed, according to its chunks. They are not dead,
     /// although the responder does not list them as live.
@@ -95,15 +98,17 @@ pub(super) struct MergeSink {
     /// Until then, elements that they delete may still arrive, and would become visible
     /// (rule "Range tombstones").
     range_tombstones: Vec<DeadVersion>,
-    /// True once the entire response is buffered. It may then still wait for ops: the responder
-    /// kept writing during its walk, so the response may contain parts of later transactions.
+    /// True once the entire response is buffered. The merge may then still have to wait. The
+    /// responder kept writing while it scanned its table, so the response may contain parts of
+    /// later transactions, whose ops must arrive first.
     has_ended: bool,
     /// The time of the first tick after `has_ended` was set.
     ended_at: Option<Millis>,
 }
 
-/// A chunk or a list of removals that waits in the buffer. It can be merged on its own once the
-/// table's `seen` covers `high_water_mark`, the writes of which it may contain a part.
+/// A part of a sync response that waits in the buffer: a chunk of records, or a list of versions to
+/// remove. `high_water_mark` covers all writes whose effects the part may contain. Once the table's
+/// `seen` covers them too, the part can be merged without showing half of a transaction.
 struct BufferedPiece {
     piece: ResponsePiece,
     high_water_mark: VersionVector,
@@ -226,8 +231,8 @@ impl MergeSink {
     }
 
     /// Limits how long a complete, buffered response waits for the ops that complete its
-    /// transactions. After `timeout` milliseconds, the table is marked as catching up, so that the
-    /// response is merged without those ops.
+    /// transactions. After `timeout` milliseconds, the table is marked as *catching up*, which
+    /// allows readers to see part of a transaction. The response is then merged without those ops.
     pub(super) fn end_wait<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -421,8 +426,9 @@ impl MergeSink {
         content.replica().store().entries(
             &chunk_key.key,
             &mut |EntryRef { dot, value, .. }| {
-                // A pending removal of the responder does not remove a local tombstone, because an
-                // older value may still arrive. The end of the response keeps tombstones too.
+                // The responder may have removed a dot before its `seen` covered the dot
+                // (`pending_removals`). That removes a local value, but not a local tombstone,
+                // because an older value may still arrive, which the tombstone must delete.
                 let was_known =
                     seen.covers(dot) || value.is_some() && dot.is_in(&self.pending_removals);
                 if was_known && !chunk_key.lists(dot) && !dot.is_in(&self.reclaimed) {
@@ -435,8 +441,8 @@ impl MergeSink {
         for entry in &chunk_key.entries {
             self.has_merged |= !content.replica().origins().refuses(entry.dot);
             if content.replica().reclaimed().contains(entry.dot) {
-                // A restored version does not count as progress: memory pressure may reclaim it
-                // again and again.
+                // Do not set `has_merged` for a restored version. Under memory pressure, the same
+                // version may be reclaimed and restored again and again, which is no progress.
                 self.restore(content, &chunk_key.key, entry);
             }
             content.merge(&chunk_key.key, &dead, Some(entry.as_ref()));
@@ -458,8 +464,8 @@ impl MergeSink {
     /// If the response has brought back more client leases than one step may restore, restores some
     /// of them and returns true. Call this only after the entire response has arrived.
     ///
-    /// After a partition, 100,000 leases may return. That is too many for one step, so the sink
-    /// stops buffering, and the table is catching up.
+    /// After a partition, 100,000 leases may return. That is too many for one step. So the response
+    /// is no longer buffered, and readers may see part of a transaction until the merge ends.
     pub(super) fn restore_surplus_grants<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -494,8 +500,10 @@ impl MergeSink {
             if !replica.reclaimed().contains(grant.dot) || !replica.is_term_running(id) {
                 continue;
             }
-            // The response has all records of the lease only if the responder had the grant
-            // throughout, and if the request named every entry that this node has reclaimed.
+            // Restore the lease only if the response has brought all its records. That needs two
+            // things. The responder must have had the lease's grant record during the entire
+            // response. And this node must not have reclaimed a record of the lease after it sent
+            // its request.
             let had_grant = if seen.covers(grant.dot) {
                 !grant.dot.is_in(&end.reclaimed)
             } else {
@@ -574,8 +582,10 @@ impl DamagedOrigins {
         self.read_again.remove(&peer);
     }
 
-    /// Records the origins that have the same live dots on `peer` as here, although their checksums
-    /// differ.
+    /// Looks for damaged records after a sync with `peer`. `live` has the peer's live dots of the
+    /// origins whose `seen` or checksum differs from this node's. If both nodes have the same
+    /// `seen` and the same live dots of such an origin, some value may be damaged, so the origin is
+    /// remembered.
     ///
     /// `requested_seen` is this node's `seen` in the request, and `seen` is the peer's version
     /// vector at the start of its response.
@@ -601,9 +611,10 @@ impl DamagedOrigins {
     }
 
     /// Takes the origins whose records must be fetched again from `peer`, because they seem
-    /// damaged. Concurrent writes can cause a false suspicion. So the result is empty unless the
-    /// checksums of the two tables still have a `difference`, and no repair was tried for that
-    /// difference yet.
+    /// damaged. `difference` is the current difference between the checksums of the two tables.
+    ///
+    /// The result is empty if there is no difference, because concurrent writes can cause a false
+    /// suspicion. It is also empty if a repair was already tried for the same difference.
     pub(super) fn take(
         &mut self,
         peer: Incarnation,

@@ -61,19 +61,21 @@ pub const MAX_SMALL_KEY_ENTRIES: usize = 256;
 /// this size, to leave a margin for records that clients do not see.
 const MAX_SMALL_KEY_BYTES: usize = 8 << 10;
 
-/// The search for versions that are live here and dead on the responder, in steps of a walk.
+/// The search for the versions that a sync must remove: those that are live here, but dead on the
+/// node that sent the response. The table has no index from dots to keys, so the search scans the
+/// table in short steps.
 pub(super) struct Removals {
     /// The end of the response, with the responder's live dots.
     end: SyncEnd,
-    /// The dead dots that the walk has not found yet.
+    /// The dead dots whose keys the scan of the table has not found yet.
     dead: Dots,
-    /// The dead dots that the walk has found. They are still live here while their removal is
-    /// buffered.
+    /// The dead dots whose keys the scan of the table has found. They are still live here while
+    /// their removal is buffered.
     found: Dots,
     /// The dead TTL records that the walk has found (see [`Store::may_hide_others`]). They are
     /// removed last, so that readers do not see the expired elements of their collections again.
     last: Vec<DeadVersion>,
-    /// The start of the next step of the walk; none when the walk is over.
+    /// The position at which the scan of the table continues. `None` when the scan is over.
     next: Option<WalkCursor>,
 }
 
@@ -84,8 +86,9 @@ pub(super) struct DeadVersion {
     pub(super) dot: Dot,
     /// True if the version has an expiry.
     pub(super) expires: bool,
-    /// True if the version must be removed in one step with the other dead versions of its client
-    /// key.
+    /// True if the version belongs to a small key, such as a hash with a few fields. All dead
+    /// versions of such a key must be removed in one step, so that readers never see half of the
+    /// change.
     pub(super) is_of_small_key: bool,
 }
 
@@ -216,8 +219,9 @@ impl Removals {
         });
         let mut found = Vec::new();
         for run in walked.chunk_by(|a, b| have_same_key::<S>(&a.key, &b.key)) {
-            // Test against the end of the response, and not against `self.dead`. That set was
-            // computed earlier, and lacks the versions that a third node has sent since.
+            // Find the other dead versions of the same collection. Use the responder's live dots in
+            // `self.end` for that. `self.dead` was computed earlier, and lacks the versions that a
+            // third node has sent since.
             let is_gone = |dot: Dot| !dot.is_in(&self.found) && self.end.is_gone(dot, seen);
             let mut together = find_dead(replica, S::locate(&run[0].key).key, is_gone);
             together.retain(|dead| !replica.store().may_hide_others(&dead.key));
@@ -278,8 +282,8 @@ pub(super) fn by_key<S: Store>(records: &[ChunkKey]) -> impl Iterator<Item = &[C
     records.chunk_by(|one, other| have_same_key::<S>(&one.key, &other.key))
 }
 
-/// Splits dead versions into the groups that are removed together: all of one small key, or else a
-/// single version.
+/// Splits dead versions into the groups that must each be removed in one step. A group is either
+/// all dead versions of one small key, such as a hash with a few fields, or a single version.
 pub(super) fn by_step<S: Store>(found: &[DeadVersion]) -> impl Iterator<Item = &[DeadVersion]> {
     found.chunk_by(|one, other| {
         one.is_of_small_key && other.is_of_small_key && have_same_key::<S>(&one.key, &other.key)
@@ -313,7 +317,8 @@ pub(super) struct KeyRemovals {
     /// TTL records come last.
     dead: Vec<DeadVersion>,
     /// Says for each value in `dead` whether it is dead or only reclaimed on the responder. The
-    /// real end of the response has not arrived yet, so this is built from the chunk.
+    /// last message of the response normally says that, but has not arrived yet. So this stand-in
+    /// is built from the chunk.
     end: SyncEnd,
 }
 
@@ -355,7 +360,8 @@ impl KeyRemovals {
         &self.dead
     }
 
-    /// Returns a [`SyncEnd`] that describes only this key.
+    /// Returns a stand-in for the last message of the response. It says only which of this key's
+    /// values are dead on the responder, and which are reclaimed.
     pub(super) fn end(&self) -> &SyncEnd {
         &self.end
     }

@@ -49,7 +49,8 @@ const MAX_REMEMBERED_RESPONSES: usize = 64;
 pub enum SyncGoal {
     /// Merge the peer's table into this one.
     Merge,
-    /// Fetch one part of the peer's keys into an empty table. A merge fetches the rest afterwards.
+    /// Fetch one share of the peer's keys into an empty table. The keys are divided into `of`
+    /// parts, and an ordinary merge fetches whatever is still missing afterwards.
     InitialSync {
         /// Number of the part, from 0.
         index: u32,
@@ -92,7 +93,7 @@ pub struct SyncProgress {
 pub enum SyncStage {
     /// The request was sent, and no response has arrived yet.
     Requested,
-    /// The response has begun with the responder's `seen`.
+    /// The first message of the response has arrived, with the responder's `seen`.
     Begun,
     /// Some of the entries have arrived.
     Receiving,
@@ -100,11 +101,12 @@ pub enum SyncStage {
     Ended,
     /// Versions that are dead on the responder are being removed.
     Removing,
-    /// No sync is open: the last sync completed, or was abandoned.
+    /// No sync is running: the last sync completed, or was abandoned.
     Closed,
 }
 
-/// The result of one step of a sync's final phase, which follows the end of the response.
+/// The result of one step of a sync's final phase. That phase begins when the entire response has
+/// arrived, and searches for the local versions that are dead on the peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FinishStep {
     /// No complete response from the peer is waiting to be applied.
@@ -130,7 +132,8 @@ pub enum FinishStep {
     /// must abandon the sync, or [prune](crate::Table::prune): free memory first, by removing the
     /// records that are dead on the peer (rule "Memory for a sync").
     Estimated(MemoryNeed),
-    /// The records that are dead at the peer were removed. The merge must be requested again.
+    /// The records that are dead on the peer were removed, to make room for a merge that did not
+    /// fit into memory. The merge must now be requested again.
     Pruned,
 }
 
@@ -144,8 +147,9 @@ pub struct Syncs {
     /// The peers whose last response contained an element that this node had reclaimed, and did not
     /// take back, for example because its collection still counts as expired here.
     refused: BTreeSet<Incarnation>,
-    /// The collections that may be incomplete, by the session number of each response that is still
-    /// arriving or has broken off.
+    /// The collections of which a sync may have brought only some elements. There is one entry for
+    /// each response that is still arriving or has broken off, under the number (session) of its
+    /// sync.
     partial_keys: BTreeMap<u64, PartialKeys>,
     last_session: u64,
     damage: DamagedOrigins,
@@ -191,7 +195,8 @@ struct OpenSync {
     sink: Sink,
     /// The time at which the last message of the response arrived.
     last_activity: Millis,
-    /// The `seen` that the request carried. The response names only the components that differ.
+    /// The `seen` that the request carried. The response sends the responder's own `seen` only as
+    /// its differences from this vector.
     requested_seen: VersionVector,
     /// The responder's `seen`, once the response has begun.
     seen: Option<VersionVector>,
@@ -243,7 +248,8 @@ enum Sink {
     InitialSync(MergeSink),
     Preview(PreviewSink),
     Estimate(SizeEstimate),
-    /// Finds writes to override. The state is in [`Overriding`], because it outlives a single sync.
+    /// Finds the writes of the losing side of a partition, so that this side can overwrite them.
+    /// The state is in [`Overriding`], because it outlives a single sync.
     Override,
 }
 
@@ -290,10 +296,10 @@ impl Syncs {
                 Sink::Override
             }
         };
-        // A damaged origin has records whose content differs between the two nodes. The responder
-        // assumes that an origin which the request omits is equal on both nodes, unless the
-        // origin's group of the digest is in `named_parts`. So add the groups of the damaged
-        // origins.
+        // `damaged` has the origins whose records differ in content between the two nodes, and must
+        // be sent again. A request may summarize a group of origins by one checksum, and the
+        // responder may then take them to be equal on both nodes. Prevent that by adding the groups
+        // of the damaged origins to `named_parts`, the groups that are not summarized.
         let parts = damaged.iter().map(|origin| digest_part(*origin) as u8);
         let named_parts: BTreeSet<u8> = parts.chain(named_parts).collect();
         // The request omits the damaged origins, so that the responder sends all of their versions
@@ -328,7 +334,8 @@ impl Syncs {
         self.offers.insert(peer);
     }
 
-    /// Forgets the offer of `peer`.
+    /// Forgets that a sync with `peer` is due in order to restore reclaimed records. This undoes
+    /// [`Syncs::on_offer`].
     pub fn decline_offer(&mut self, peer: Incarnation) {
         self.offers.remove(&peer);
     }
@@ -361,7 +368,8 @@ impl Syncs {
         self.last_session
     }
 
-    /// The time of the last activity in the open sync with `peer`; `None` if no sync is open.
+    /// The time at which the running sync with `peer` was requested, or last got a message. `None`
+    /// if no sync with `peer` is running.
     pub fn last_activity(&self, peer: Incarnation) -> Option<Millis> {
         self.open.get(&peer).map(|open| open.last_activity)
     }
@@ -374,7 +382,8 @@ impl Syncs {
         }
     }
 
-    /// The goal of the open sync with `peer`, if it has this session number.
+    /// The goal of the running sync with `peer`. `None` unless `session` is the number of that
+    /// sync.
     pub fn goal(&self, peer: Incarnation, session: u64) -> Option<SyncGoal> {
         self.open.get(&peer).filter(|open| open.session == session).map(|open| open.goal)
     }
@@ -414,7 +423,8 @@ impl Syncs {
         }
     }
 
-    /// The open syncs that change the table, with their progress.
+    /// The running syncs that change the table, with their progress. Previews and other syncs that
+    /// only inspect the response are left out.
     pub fn progress(&self) -> impl Iterator<Item = (Incarnation, SyncProgress)> + '_ {
         let merges =
             self.open.iter().filter(|(_, open)| open.goal.purpose() != SyncPurpose::Preview);
@@ -495,8 +505,8 @@ impl Syncs {
     /// records first would free hardly anything. Measuring the response would then only transfer it
     /// twice. So a table with an eviction policy goes on merging, and evicts keys.
     ///
-    /// Before it returns true, this marks the table as catching up, so that the merge spends no
-    /// memory on buffering chunks.
+    /// Before it returns true, this allows readers to see part of a transaction (the table is
+    /// *catching up*), so that the merge spends no memory on buffering chunks.
     pub fn skip_estimate<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -559,8 +569,8 @@ impl Syncs {
         };
         open.last_activity = now;
         open.progress.received += chunk.entries();
-        // The chunk was read after the response began, so it also reflects the writes in
-        // `seen_since`.
+        // The responder read the chunk some time after the response began. `seen_since` says how
+        // far its `seen` had advanced by then.
         let mut seen = seen.clone();
         seen.join(&chunk.seen_since);
         if matches!(open.sink, Sink::Merge(_)) && chunk.entries() > 0 {
@@ -607,13 +617,15 @@ impl Syncs {
         open.removals = Some(Removals::new(end));
     }
 
-    /// Returns true if the sync with `peer` is in its final phase, applying removals.
+    /// Returns true if the entire response of `peer` has arrived, so that only the calls of
+    /// [`Syncs::finish_step`] remain.
     pub fn is_finishing(&self, peer: Incarnation) -> bool {
         self.open.get(&peer).is_some_and(|open| open.removals.is_some())
     }
 
-    /// Does a bounded step of the final phase of the sync with `peer`. `seen` advances in the last
-    /// step, once nothing is left to remove. So an interrupted sync leaves `seen` unchanged.
+    /// Does one short step of the work that follows the last message of `peer`: mainly removing the
+    /// local versions that are dead on that peer. `seen` advances in the last step, once nothing is
+    /// left to remove. So an interrupted sync leaves `seen` unchanged.
     pub fn finish_step<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -702,9 +714,9 @@ impl Syncs {
         }
     }
 
-    /// Stops buffering the complete responses that have waited for `timeout` milliseconds for the
-    /// ops that complete their transactions. Those responses are then merged anyway, and the table
-    /// is catching up.
+    /// Limits how long a complete, buffered response waits for the ops that complete its
+    /// transactions. After `timeout` milliseconds the response is merged anyway. The table is then
+    /// *catching up*: readers may see part of a transaction.
     pub fn end_waits<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -773,8 +785,8 @@ impl Syncs {
         self.overriding.write(content, now, key, exclusive)
     }
 
-    /// The open sync with `peer`, if it has this session number. Also records the time of the
-    /// activity.
+    /// Returns the running sync with `peer`, if `session` is its number. Also records that the sync
+    /// was active at `now`, so that it does not time out.
     fn session(&mut self, peer: Incarnation, session: u64, now: Millis) -> Option<&mut OpenSync> {
         let open = self.open.get_mut(&peer).filter(|open| open.session == session)?;
         open.last_activity = now;
@@ -824,8 +836,8 @@ fn build_request<S: Store>(
     };
     let seen: VersionVector =
         requested_seen.iter().filter(|(origin, _)| is_named(*origin)).collect();
-    // An origin with the sequence number 0 is absent from `seen`, so the responder treats that
-    // origin as omitted. The digest must therefore include it.
+    // The digest has the checksums of all origins that `seen` does not list. That includes an
+    // origin with the sequence number 0, because a version vector has no entry for such an origin.
     let digest = origins.digest(|origin| origin == peer || seen.seq_of(origin) > 0);
     // The responder fills in the checksums of the omitted origins itself, once the digests match.
     let mut named_checksums = checksums;

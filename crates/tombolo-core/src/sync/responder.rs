@@ -53,18 +53,18 @@ struct Response {
     /// The last message, prepared when the response began. Dots that are reclaimed during the
     /// response are added to it, but nothing else changes.
     end: SyncEnd,
-    /// The start of the next step of the walk; none when the walk is over.
+    /// The position at which the scan of the table continues. `None` when the scan is over.
     next: Option<WalkCursor>,
     /// How far the table's list of executed client requests was sent. A sync copies that list, so
     /// that no leader executes a request twice.
     requests: u64,
     /// The range tombstones that existed when the response began, and are still to be sent.
     range_tombstones: Vec<ChunkKey>,
-    /// The records that the walk has found to have versions which the requester lacks, in reverse
-    /// order.
+    /// The keys of the records that are still to be sent, because the scan of the table has found
+    /// versions in them that the requester lacks. The next key to send is the last.
     todo: Vec<Box<[u8]>>,
-    /// The last client key that had too many records or bytes to be sent as a unit. It is
-    /// remembered so that the check is not repeated for each of its records.
+    /// The last collection that had too many records or bytes to be sent in a single chunk. It is
+    /// remembered so that its size is not checked again for each of its records.
     large_key: Option<Box<[u8]>>,
     /// The writes beyond `seen` whose effects the response may contain in part. The last chunk
     /// names them, so that the requester knows when it has only complete transactions
@@ -80,7 +80,8 @@ struct Response {
     reclaimed_beyond: Dots,
 }
 
-/// What the requester has, according to its request and to the chunks that were sent since.
+/// What this node knows about the data of the node that requested the sync. It comes from the
+/// request, and from the chunks that were sent since.
 struct RequesterContext {
     seen: VersionVector,
     live_beyond: Dots,
@@ -129,11 +130,11 @@ impl Responses {
             let Response { end, seen, reclaimed_beyond, .. } = response;
             for LiveSet { origin, live } in &end.live {
                 let Some(mut since) = news.get(origin).map(|dots| dots & live) else { continue };
-                // A dot that `seen` does not cover needs special care. The requester stores the
-                // version of such a dot whenever it arrives. If the end of the response named the
-                // dot as reclaimed, the dot would be both live and reclaimed on the requester. So
-                // such a dot is named only in a chunk, whose dots the requester does not add to its
-                // own reclaimed dots.
+                // Treat the dots that `seen` does not cover separately. The requester stores the
+                // version of such a dot whenever it arrives. But it also takes over the reclaimed
+                // dots of the response's last message, so the dot could end up both live and
+                // reclaimed there. Therefore these dots are sent in a chunk instead, whose
+                // reclaimed dots the requester does not take over.
                 let mut beyond = since.clone();
                 beyond.remove_range(..=seen.seq_of(*origin));
                 if !beyond.is_empty() {
@@ -168,8 +169,10 @@ impl Responses {
         if let Some(rest) = rest {
             let mut parts = differing(replica, peer, &seen, &rest);
             if !parts.is_empty() {
-                // The requester builds its next request from this list alone. So the list must also
-                // have the groups of origins that the requester has listed already.
+                // The origins are divided into groups with one checksum each, and `parts` asks the
+                // requester to list the origins of these groups in full. The requester builds its
+                // next request from `parts` alone, so add the groups that it has listed in full
+                // already.
                 parts.extend(&rest.named_parts);
                 return SyncBody::NeedOrigins { parts };
             }
@@ -177,11 +180,13 @@ impl Responses {
         }
         let mine = replica.origins().seen_vector();
         let mut requester = RequesterContext { seen, live_beyond, reclaimed };
-        // Prepare the end now, together with `seen`, although it is sent last. With later live
-        // dots, a value that is overwritten after the walk has passed its key would look deleted:
-        // the requester would remove the old value without having the new one.
+        // Prepare the last message now, so that its live dots are from the same moment as `seen`.
+        // Suppose that the live dots were read at the end instead, and that a value is overwritten
+        // after the scan has passed its key. The value would look deleted: the requester would
+        // remove it without having the new value.
         let end = match purpose {
-            // A part of an initial sync removes nothing, so it needs no live dots.
+            // An initial sync fetches one share of the keys into an empty table. It removes
+            // nothing, so it needs no live dots.
             SyncPurpose::InitialSync { .. } => SyncEnd::default(),
             SyncPurpose::Merge | SyncPurpose::Preview => SyncEnd {
                 live: live_sets(replica, &mine, &requester, &checksums),
@@ -191,7 +196,8 @@ impl Responses {
             },
         };
         let lacking = match purpose {
-            // An estimate is enough: the parts are of nearly equal size.
+            // The requester wants one of `of` shares of the keys. An estimate is enough, because
+            // the shares are of nearly equal size.
             SyncPurpose::InitialSync { of, .. } => {
                 lacking(replica, &requester).div_ceil(u64::from(of))
             }
@@ -225,8 +231,8 @@ impl Responses {
         SyncBody::Begin(SyncBegin { seen: changes, clock, fingerprint, lacking })
     }
 
-    /// Does a bounded step of the response to `peer`: a step of the walk, or one chunk of about
-    /// `chunk_bytes`.
+    /// Does one short step of the sync response to `peer`: scans a further part of the table, or
+    /// builds one chunk of about `chunk_bytes`.
     pub fn step<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -268,8 +274,9 @@ impl Responses {
         let mut response = self.0.remove(&peer).expect("a response is under way");
         let session = response.session;
         let reclaimed = mem::take(&mut response.reclaimed_beyond);
-        // Only a merge needs the extra chunk with these dots. A merge restores a client lease only
-        // if this table has not reclaimed the lease's grant record during the response.
+        // The dots that were reclaimed during the response, and that `seen` does not cover, are
+        // sent in an extra chunk. Only a merge needs them: the requester must not restore a client
+        // lease if this node has meanwhile reclaimed the record that creates the lease.
         if reclaimed.is_empty() || response.purpose != SyncPurpose::Merge {
             return ResponseStep::Send(session, SyncBody::End(response.end));
         }
@@ -306,9 +313,10 @@ impl Response {
     /// Scans the next part of the table, starting at `from`, and queues the records with versions
     /// that the requester lacks.
     ///
-    /// The store packs the elements of a collection into pages. If the requester lacks every record
-    /// of a page, the page is not queued, because it has no key by which it could be read later.
-    /// Such pages are returned at once, in a chunk of about `max_bytes`.
+    /// The store packs the elements of a collection into blocks, called pages. If the requester
+    /// lacks every record of a page, the page is sent as it is. A page cannot be queued, because it
+    /// has no key by which it could be read later. So such pages are returned at once, in a chunk
+    /// of about `max_bytes`.
     fn walk<S: Store>(
         &mut self,
         replica: &Replica<S>,

@@ -107,8 +107,9 @@ pub struct Table<S> {
     hidden_sweep: HiddenSweep,
     overruns: Overruns,
     limits: TableLimits,
-    /// The time that [`Table::set_wall`] got last. It is kept apart from the replica's own time,
-    /// which writes advance too.
+    /// The cluster time (the time on which most nodes agree) that [`Table::set_wall`] got last. The
+    /// replica has a time too, but writes also change that one, so it cannot show whether the clock
+    /// was set back.
     wall: Millis,
     is_strict: bool,
     is_ordered: bool,
@@ -139,9 +140,9 @@ pub struct TableLimits {
     /// The memory limit, in bytes, for tombstones and other garbage that must be kept only because
     /// some node is down or unreachable. Default: 2 MiB.
     pub waiting_bytes: usize,
-    /// For how long records are kept for a forgotten node that lacks them, in milliseconds after
-    /// the last contact. A forgotten node was down for so long that it was removed from the
-    /// membership, but it may still return.
+    /// For how long records are kept for a *forgotten* node that lacks them, in milliseconds after
+    /// the last contact. A node is forgotten if it was down for so long that it was removed from
+    /// the membership. It may still return.
     ///
     /// This applies to the records of client leases that have timed out, and to the records that
     /// the forgotten node owns in a table with `owner_down=hide`. Default: one day.
@@ -155,8 +156,9 @@ pub struct TableLimits {
     /// fits is applied in one step. Anything larger is applied as it arrives, and the table is
     /// catching up (rule "Catching up"). Default: 8 MiB.
     pub one_step_bytes: usize,
-    /// The number of versions up to which a sync changes a client key in one step, however large
-    /// the response is. The default and maximum is [`MAX_SMALL_KEY_ENTRIES`].
+    /// The size, in versions, up to which a sync changes all records of one key in one step, such
+    /// as all fields of a small hash. That holds however large the response is. The default and
+    /// maximum is [`MAX_SMALL_KEY_ENTRIES`].
     pub small_key_entries: usize,
 }
 
@@ -265,9 +267,9 @@ impl<S: Store> Table<S> {
     /// Writes `key` (rule "Local writes"). Returns `None`, and does nothing, for a delete of a key
     /// that has no value.
     ///
-    /// The caller must send the op to all [attached peers](Table::attached_peers), in the order of
-    /// the writes. A transaction from [`Table::begin_direct`] must use [`Table::write_record`]
-    /// instead.
+    /// The caller must send the op to all [peers that replicate the table](Table::attached_peers),
+    /// in the order of the writes. A transaction from [`Table::begin_direct`] must use
+    /// [`Table::write_record`] instead.
     #[inline]
     pub fn write(&mut self, now: Millis, key: &[u8], change: Change<'_>) -> Option<LocalWrite<'_>> {
         debug_assert!(!self.content.replica().is_direct(), "this function cannot fail");
@@ -278,8 +280,8 @@ impl<S: Store> Table<S> {
     /// readers at once. Calls `wrote` for each change that was a write, with its key. The dots of
     /// the writes follow each other.
     ///
-    /// The ops of a batch must be sent to every attached peer together: [`Table::apply_batch`]
-    /// receives them.
+    /// The caller must send all these ops together to every peer that replicates the table. The
+    /// peer passes them to [`Table::apply_batch`].
     pub fn write_batch<'c>(
         &mut self,
         now: Millis,
@@ -350,10 +352,12 @@ impl<S: Store> Table<S> {
         may_begin
     }
 
-    /// Begins a batch that cannot be rolled back. [`BatchKind::of`] gives its `kind`.
+    /// Begins a *batch*: writes that readers see at once at [`Table::commit`], and that cannot be
+    /// rolled back. [`BatchKind::of`] gives its `kind`.
     ///
-    /// Readers of a collection wait for a short batch. So until the commit, the caller must not
-    /// read through the store's interface for readers, or the caller would deadlock.
+    /// During a batch of the kind `BatchKind::Short`, readers of a changed collection wait for the
+    /// commit. So until then, the caller must not read through the store's interface for readers,
+    /// or the caller would deadlock.
     pub fn begin_batch(&mut self, kind: BatchKind) {
         debug_assert_ne!(kind, BatchKind::Direct, "`begin_direct` checks that it is possible");
         self.content.replica_mut().begin(kind);
@@ -379,8 +383,9 @@ impl<S: Store> Table<S> {
         self.content.write(now, record, change)
     }
 
-    /// The fast path for adding many elements to a collection. The caller has packed them into the
-    /// pages `built`, which the store takes over unchanged. Call this after [`Table::begin_batch`].
+    /// The fast path for adding many elements to a collection. The caller has packed them into
+    /// `built`, as *pages*: the blocks in which the store keeps elements. The store takes these
+    /// over unchanged. Call this after [`Table::begin_batch`].
     ///
     /// `records` has the encoded key and the value of each element in those pages, and `owner` owns
     /// the values. Calls `wrote` with the op of each record.
@@ -480,7 +485,8 @@ impl<S: Store> Table<S> {
         self.content.replica().last_written()
     }
 
-    /// The highest timestamp given out or observed.
+    /// The highest HLC timestamp that this table has given to a write, or has seen from another
+    /// node.
     pub fn last_timestamp(&self) -> Timestamp {
         self.content.replica().last_timestamp()
     }
@@ -543,7 +549,8 @@ impl<S: Store> Table<S> {
         self.content.replica_mut().take_dirty()
     }
 
-    /// Returns the components of `seen` that moved since the last call, to be reported.
+    /// Returns the components of `seen` that have advanced since the last call, for the next report
+    /// to the peers.
     pub fn take_news(&mut self) -> VersionVector {
         self.content.replica_mut().take_news()
     }
@@ -753,9 +760,10 @@ impl<S: Store> Table<S> {
     /// would not remove that dot, and the value would come back.
     pub fn keeping<'e>(&self, sibling: &'e Entry) -> Resolution<'e> {
         match &sibling.value {
-            // The sibling's config version stores deletes as tombstones, because the table was once
-            // `last_writer_wins`. The tombstone for the other siblings could remove the chosen
-            // sibling too. So write the chosen sibling again, in the way of a TTL update.
+            // The table had the policy `last_writer_wins` at some time before `sibling` was
+            // written, so the delete of the other siblings would be stored as a tombstone. That
+            // tombstone could remove the chosen sibling too. So write the chosen value again
+            // instead, as a TTL update does.
             Some(value)
                 if self.content.replica().remembers_deletes_of(sibling.meta.config_version) =>
             {
@@ -879,8 +887,8 @@ impl<S: Store> Table<S> {
     /// The leader uses this to validate `WATCH`: the requester has checked the writes up to
     /// `checked` itself, and the leader checks the later ones.
     pub fn is_untouched_by(&self, origin: Incarnation, checked: u64, keys: &[&[u8]]) -> bool {
-        // Writes beyond `seen` are left out. They come from a sync that has broken off, and no
-        // requester can have checked them.
+        // Only the writes that `seen` covers need a check. Any later write of `origin` that is
+        // stored here came with a sync that has broken off, and no requester can have checked it.
         let seen = self.seen_of(origin);
         seen <= checked
             || self
@@ -916,8 +924,9 @@ impl<S: Store> Table<S> {
         !self.peers.remote().is_empty()
     }
 
-    /// Returns true if the table is zonal, or has ever been. It may then have a write of one site
-    /// without an earlier write of another site, even if it is not catching up (rule "Sites").
+    /// Returns true if the table is zonal, or has ever been. Sites do not wait for each other, so
+    /// such a table may have a write of one site without an earlier write of another site, even
+    /// while no sync is running (rule "Sites").
     pub fn has_been_zonal(&self) -> bool {
         self.has_been_zonal
     }

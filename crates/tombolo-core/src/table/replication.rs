@@ -188,12 +188,14 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Handles an applied op that its link's range of received ops does not include. Advances
-    /// `seen` over the op if it directly follows `seen`, and otherwise reports a gap.
+    /// Handles an op that was applied, but over which `seen` has not advanced, because the op is
+    /// outside the unbroken range of ops that its link has delivered. If the op directly follows
+    /// `seen`, advances `seen` over it. Otherwise ops are missing, and the result is
+    /// `OpArrival::Gap`.
     ///
-    /// That happens when replication with a peer stops and resumes on the same link, as around a
-    /// merge that waits for an operator. The new `Attach` message then overtakes older ops in the
-    /// queue.
+    /// That happens when replication with a peer stops and resumes on the same link, for example
+    /// while a merge waits for an operator. The peer's new `Attach` message, which says where that
+    /// range begins, then overtakes older ops in the queue.
     #[cold]
     fn claim_overtaken(&mut self, from: Incarnation, dot: Dot, seen: u64) -> OpArrival {
         if dot.seq - seen > 1 {
@@ -204,8 +206,8 @@ impl<S: Store> Table<S> {
         OpArrival::InOrder
     }
 
-    /// Applies ops even if writes that they depend on are missing. The table is then catching up
-    /// until those writes arrive.
+    /// Applies ops even if writes that they depend on are missing. The table is then *catching up*
+    /// until those writes arrive: readers may see a write without its dependencies.
     fn apply_in_any_order(&mut self, from: Incarnation, ops: &[OpRef<'_>]) {
         if self.is_remote(from) {
             self.content.replica_mut().note_unrelayed();
@@ -214,8 +216,8 @@ impl<S: Store> Table<S> {
         self.reflect(ops);
     }
 
-    /// Records that readers may see the applied `ops`. The table is catching up until `seen` covers
-    /// these ops and the writes that they depend on.
+    /// Records that readers may see the applied `ops`. Until `seen` covers these ops and the writes
+    /// that they depend on, the table is *catching up*: its data may be incomplete.
     fn reflect(&mut self, ops: &[OpRef<'_>]) {
         let dots = ops.iter().flat_map(|op| op.after.iter().chain([&op.entry.dot]));
         self.content.replica_mut().raise_high_water_mark(dots.map(|dot| (dot.origin, dot.seq)));
@@ -288,8 +290,9 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Applies the ops and syncs that have waited for missing writes for `timeout` milliseconds.
-    /// The table is then catching up.
+    /// Applies the ops and sync responses that have waited for missing writes for `timeout`
+    /// milliseconds. The table is then *catching up*: readers may see part of a transaction until
+    /// the missing writes arrive.
     pub fn end_waits(&mut self, now: Millis, timeout: u64) {
         self.syncs.end_waits(&mut self.content, now, timeout);
         if self.waiting_ops.is_overdue(now, timeout) {
@@ -332,9 +335,9 @@ impl<S: Store> Table<S> {
         self.content.replica().ahead()
     }
 
-    /// Ends the state of catching up, if for `idle_timeout` milliseconds no missing write had a
-    /// chance to arrive. `may_arrive` says whether a write still can arrive, and is called with the
-    /// first missing write of each origin.
+    /// Ends the state *catching up*, in which readers may see part of a transaction, if for
+    /// `idle_timeout` milliseconds no missing write had a chance to arrive. `may_arrive` says
+    /// whether a write still can arrive, and is called with the first missing write of each origin.
     ///
     /// If catching up ends now, returns the writes that are still missing, and are given up.
     /// Usually there are none.
@@ -364,12 +367,14 @@ impl<S: Store> Table<S> {
         base
     }
 
-    /// Records that ops are sent again to a peer that may have missed some. Returns the number for
-    /// the `Attach` message.
+    /// Records that ops are sent again to a peer that may have missed some. Returns the sequence
+    /// number for the `Attach` message, which tells the peer that the ops after this number will
+    /// follow on the link.
     pub fn resume(&mut self) -> u64 {
-        // The sequence number reveals only a gap in this node's own ops. The peer may also have
-        // missed ops that a leader forwarded, such as those of other sites, whose origins may have
-        // lost their links since. So the next op must name those ops as dependencies.
+        // From that number, the peer learns only whether it has missed this node's own ops. It may
+        // also have missed ops that this node forwarded as the leader, such as those of other
+        // sites. Their origins may have lost their links since. So this node's next op must name
+        // those ops as dependencies.
         if self.is_ordered {
             self.content.replica_mut().note_unrelayed();
         }
@@ -417,8 +422,9 @@ impl<S: Store> Table<S> {
         self.peers.get(peer).is_some()
     }
 
-    /// Handles the `Attach` message of `peer`: its next op on the link follows `seq`. Returns
-    /// [`OpArrival::Gap`] if ops were dropped.
+    /// Handles the `Attach` message, by which `peer` announces that it starts or resumes sending
+    /// its ops, beginning after the sequence number `seq`. Returns [`OpArrival::Gap`] if the peer
+    /// has dropped ops, so that a sync is needed.
     pub fn on_attach(&mut self, peer: Incarnation, seq: u64) -> OpArrival {
         let dropped = self.peers.on_attach(peer, seq, self.content.replica_mut());
         if dropped { OpArrival::Gap } else { OpArrival::InOrder }
@@ -440,7 +446,8 @@ impl<S: Store> Table<S> {
         self.peers.iter()
     }
 
-    /// The sequence number to acknowledge to `peer`; `None` if the peer is not attached.
+    /// The sequence number up to which this node should acknowledge the ops of `peer`. `None` if
+    /// this node does not replicate the table with `peer`.
     pub fn ack_for(&mut self, peer: Incarnation) -> Option<u64> {
         self.peers.get_mut(peer).map(PeerProgress::ack)
     }
@@ -454,8 +461,8 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// The last op of this node that is acknowledged by every peer for which writers wait. Without
-    /// such a peer, the last write.
+    /// Returns the sequence number up to which this node's ops are acknowledged by all peers that
+    /// writers wait for. If writers wait for no peer, this is the number of the last write.
     pub fn acked_by_all(&self) -> u64 {
         self.peers.acked_by_all().unwrap_or_else(|| self.last_written())
     }
@@ -491,8 +498,8 @@ impl<S: Store> Table<S> {
         self.peers.get_mut(peer).is_some_and(|progress| progress.has_caught_up(last))
     }
 
-    /// Returns true if the ops of `peer` are applied as they arrive: none before them is missing,
-    /// no sync with the peer is open, and the table is not paused.
+    /// Returns true if the ops of `peer` are applied as they arrive: no earlier op is missing, no
+    /// sync with the peer is running, and the table is not paused.
     pub fn is_current(&self, peer: Incarnation) -> bool {
         let is_contiguous = self.peers.get(peer).is_some_and(PeerProgress::is_contiguous);
         is_contiguous && !self.paused && self.sync_activity(peer).is_none()
@@ -562,7 +569,8 @@ impl<S: Store> Table<S> {
         self.peers.has_merging_peers() || self.absent().next().is_some()
     }
 
-    /// Notes whether a linked peer may have another leader, because their merge has not ended.
+    /// Records whether this node is still merging with a linked peer after a partition. Such a peer
+    /// may still follow another leader.
     pub(crate) fn set_has_merging_peers(&mut self, has_merging_peers: bool) {
         self.peers.set_has_merging_peers(has_merging_peers);
     }
@@ -680,7 +688,8 @@ impl<S: Store> Table<S> {
         self.syncs.request(&self.content, &self.stability, peer, goal, named_parts, now)
     }
 
-    /// The time of the last activity in the open sync with `peer`; `None` if no sync is open.
+    /// The time at which the running sync with `peer` was requested, or last got a message. `None`
+    /// if no sync with `peer` is running.
     pub fn sync_activity(&self, peer: Incarnation) -> Option<Millis> {
         self.syncs.last_activity(peer)
     }
@@ -691,7 +700,8 @@ impl<S: Store> Table<S> {
         self.syncs.note_activity(peer, now);
     }
 
-    /// The goal of the open sync with `peer`, if it has this session number.
+    /// The goal of the running sync with `peer`. `None` unless `session` is the number of that
+    /// sync.
     pub fn goal(&self, peer: Incarnation, session: u64) -> Option<SyncGoal> {
         self.syncs.goal(peer, session)
     }
@@ -701,7 +711,8 @@ impl<S: Store> Table<S> {
         self.syncs.sync_stage(peer)
     }
 
-    /// The open syncs that change the table, with their progress.
+    /// The running syncs that change the table, with their progress. Previews and other syncs that
+    /// only inspect the response are left out.
     pub fn progress(&self) -> impl Iterator<Item = (Incarnation, SyncProgress)> + '_ {
         self.syncs.progress()
     }
@@ -712,8 +723,8 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns true if the write `dot` may have arrived as an op, while earlier writes of its
-    /// origin are still missing. A sync may then still have to bring older records of the same
-    /// client key.
+    /// origin are still missing. For example, if `dot` has added a field to a hash, a sync may
+    /// still have to bring the older fields.
     pub fn may_have_overtaken_sync(&self, dot: Dot) -> bool {
         dot.seq > self.seen_of(dot.origin) && self.peers.may_have_sent_as_op(dot)
     }
@@ -749,7 +760,8 @@ impl<S: Store> Table<S> {
     }
 
     /// Returns true if the sync with `peer` has had no message for `timeout` milliseconds, and then
-    /// abandons it. A sync in its final phase needs no more messages, so it continues.
+    /// abandons it. A sync whose entire response has arrived needs no more messages, so it is not
+    /// abandoned.
     pub fn abandon_stalled_sync(&mut self, peer: Incarnation, now: Millis, timeout: u64) -> bool {
         let is_silent = self.sync_activity(peer).is_some_and(|last| now.since(last) >= timeout);
         if is_silent && !self.syncs.is_finishing(peer) {
@@ -827,12 +839,15 @@ impl<S: Store> Table<S> {
         self.syncs.on_end(&self.content, peer, session, end, now);
     }
 
-    /// Returns true if the sync with `peer` is in its final phase, applying removals.
+    /// Returns true if the entire response of `peer` has arrived, so that only the calls of
+    /// [`Table::finish_step`] remain.
     pub fn is_finishing(&self, peer: Incarnation) -> bool {
         self.syncs.is_finishing(peer)
     }
 
-    /// Does a bounded step of the final phase of the sync with `peer`.
+    /// Does one short step of the work that follows the last message of a sync with `peer`: mainly
+    /// removing the local versions that are dead on that peer. The last step of a merge advances
+    /// `seen`.
     pub fn finish_step(&mut self, peer: Incarnation) -> FinishStep {
         let buffer_bytes = self.buffer_limit();
         match self.syncs.finish_step(&mut self.content, &mut self.peers, peer, buffer_bytes) {
@@ -875,7 +890,8 @@ impl<S: Store> Table<S> {
         self.syncs.decline_offer(peer);
     }
 
-    /// Returns true if a sync is open or due that may bring reclaimed records back.
+    /// Returns true if this table has reclaimed records, and a sync that may bring them back is
+    /// running or due.
     pub fn may_restore(&self) -> bool {
         !self.syncs.is_idle() && !self.reclaimed().is_empty()
     }
@@ -904,7 +920,8 @@ impl<S: Store> Table<S> {
         self.responses.is_open(peer)
     }
 
-    /// Does a bounded step of the response to `peer`: a step of the walk, or one chunk.
+    /// Does one short step of the sync response to `peer`: scans a further part of the table, or
+    /// builds one chunk of records.
     pub fn response_step(&mut self, peer: Incarnation) -> ResponseStep {
         self.response_step_within(peer, usize::MAX)
     }
@@ -1133,12 +1150,12 @@ impl WaitingOps {
         self.take(order)
     }
 
-    /// Takes all frames.
+    /// Takes all waiting ops, in the order of their arrival.
     pub fn take_all(&mut self) -> Vec<OpFrame> {
         self.take((0..self.frames.len()).collect())
     }
 
-    /// Takes the frames at `positions`, in that order.
+    /// Takes the waiting ops and transactions at `positions` of `frames`, in that order.
     pub fn take(&mut self, positions: Vec<usize>) -> Vec<OpFrame> {
         let mut frames: Vec<Option<OpFrame>> = self.frames.drain(..).map(Some).collect();
         let taken: Vec<OpFrame> =

@@ -120,8 +120,8 @@ impl<S: Store> Table<S> {
     /// state.
     ///
     /// Call [`Table::install`] for each version of the snapshot, [`Table::uninstall`] until it
-    /// returns `None`, and then [`Table::end_install`]. Watchers get the difference. The table is
-    /// catching up meanwhile.
+    /// returns `None`, and then [`Table::end_install`]. Watchers get the difference. Meanwhile the
+    /// table is *catching up*: readers may see a mix of the old and the new content.
     pub fn begin_install(&mut self) -> InstalledDots {
         self.content.replica_mut().rewind(Incarnation::LOG);
         self.content.replica_mut().raise_high_water_mark([(Incarnation::LOG, 1)]);
@@ -136,8 +136,9 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Removes the records that the snapshot lacks, in the step of a walk that begins at `from`.
-    /// Returns the start of the next step, if there is one.
+    /// Removes the records that the Raft snapshot lacks. Each call scans one part of the table,
+    /// beginning at `from`. Returns the position for the next call, or `None` at the end of the
+    /// table.
     pub fn uninstall(
         &mut self,
         installed: &InstalledDots,
