@@ -189,8 +189,8 @@ impl Dot {
     }
 }
 
-/// What a table knows about the writes of one *active* origin: any origin that
-/// [`Origins::deactivate`] has not reduced to its `seen` alone.
+/// What a table knows about the writes of one origin. An origin that has left the cluster and has
+/// no live dots needs only its `seen`, so [`Origins::deactivate`] drops this state for it.
 #[derive(Default, Debug)]
 struct OriginState {
     /// The origin's component of `seen`: all its writes up to this sequence number were applied.
@@ -227,7 +227,8 @@ pub struct Origins {
     pending_removals: usize,
 }
 
-/// Returns the index of the checksum in [`Origins::digest`] that `origin` contributes to.
+/// Returns the number of the group that `origin` belongs to. A sync request may summarise each
+/// group of origins by one checksum, instead of listing them (see [`Origins::digest`]).
 pub fn digest_part(origin: Incarnation) -> usize {
     (mix(origin.0) % DIGEST_PARTS as u64) as usize
 }
@@ -332,7 +333,7 @@ impl Origins {
 
     /// Saves memory for the origins that have left the cluster. `present` lists the processes that
     /// have not left. Any other origin moves from `active` to the more compact map `inactive`, once
-    /// it has neither live dots nor pending removals.
+    /// only its `seen` matters: it has no live dots, and no removed dots above `seen`.
     pub fn deactivate(&mut self, present: &BTreeSet<Incarnation>) {
         let inactive = &mut self.inactive;
         self.active.retain_mut(|(origin, active)| {
@@ -356,8 +357,8 @@ impl Origins {
         self.active.iter_mut().for_each(|(_, active)| active.live.shrink());
     }
 
-    /// Checks the invariants: each origin is stored once, and its pending removals are above `seen`
-    /// and are counted.
+    /// Checks the invariants: each origin is stored once, the dots in its `pending_removals` are
+    /// all above its `seen`, and the total count of those dots is right.
     fn is_consistent(&self) -> bool {
         let ahead: u64 = self.active.iter().map(|(_, active)| active.pending_removals.len()).sum();
         ahead == self.pending_removals as u64
@@ -430,8 +431,9 @@ impl Origins {
         self.pending_removals -= core::mem::take(&mut active.pending_removals).len() as usize;
     }
 
-    /// Raises the `seen` of `origin` to `seq`. The pending removals up to `seq` are no longer
-    /// needed, and are dropped: a dot that `seen` covers and that is not live is dead anyway.
+    /// Raises the `seen` of `origin` to `seq`. The notes about removed dots up to `seq`
+    /// (`pending_removals`) are no longer needed, and are dropped: a dot that `seen` covers and
+    /// that is not live is dead anyway.
     #[inline]
     pub fn advance(&mut self, origin: Incarnation, seq: u64) {
         // `seen` never shrinks: a dot that was covered once and is not live must stay dead.
@@ -553,10 +555,12 @@ impl Origins {
     }
 }
 
-/// The number of removals that are applied to the compressed set in one batch.
+/// [`LiveDots`] collects this many removed sequence numbers, and then removes them from its
+/// compressed bitmap together, which is faster than one by one.
 const REMOVAL_BATCH: usize = 64;
 
-/// Number of the latest sequence numbers that are kept as plain bits.
+/// [`LiveDots`] keeps up to this many of the latest sequence numbers as plain bits, which are
+/// faster to change than its compressed bitmap.
 const RECENT_WINDOW: u64 = 4_096;
 
 /// A set of sequence numbers of one origin, compressed.

@@ -163,9 +163,9 @@ struct ActiveFeed {
     /// transaction. See [`Feed::publish_expiries`].
     bracket: &'static [u8],
     is_in_bracket: bool,
-    /// The encoded keyspace notifications of the current transaction, which arrive as the values of
-    /// the record `bracket`. They are collected until the transaction's first write, to find the
-    /// hashes whose expired fields must be notified before that write.
+    /// The encoded keyspace notifications of the current transaction. They arrive as the values of
+    /// the marker record `bracket`, and are collected until the transaction's first write. If they
+    /// name a hash with expired fields, subscribers must be told of that expiry before the write.
     announced: Vec<u8>,
 }
 
@@ -251,11 +251,11 @@ impl Feed {
     /// expired fields, this first *announces* those fields: it publishes one keyspace notification
     /// for all of them. So subscribers learn of the expiry before the write.
     ///
-    /// Inside a transaction that carries keyspace notifications, this instead announces the expired
-    /// fields of all keys that those notifications name, before the transaction's first write.
-    /// There are two reasons. A notification may name a key that the transaction does not write.
-    /// And a field that the transaction itself writes must not be announced as expired ahead of the
-    /// transaction.
+    /// Inside a transaction that carries keyspace notifications, this does so for every key that
+    /// those notifications name, all before the transaction's first write. There are two reasons. A
+    /// notification may name a key that the transaction does not write. And if a hash were checked
+    /// later, a field that the transaction itself has written could be reported as expired, ahead
+    /// of the transaction's own notifications.
     #[inline]
     pub fn before_change<S: Store>(&mut self, key: &[u8], time: Millis, replica: &Replica<S>) {
         match self.active.as_ref().filter(|active| active.bracket != key) {
@@ -299,19 +299,20 @@ impl Feed {
     /// Publishes the expiries that are due, for watchers that cannot wait until the background scan
     /// removes the expired values. Returns true if more are due.
     ///
-    /// The first call also changes how writes are published. From then on, if a written key had
-    /// expired, that expiry is published before the write. So is one batch of the other expiries
-    /// that are due.
+    /// The first call also changes how writes are published. From then on, if a key is written
+    /// after its value has expired, watchers get that expiry before the write. They also get a
+    /// limited number of the other due expiries first.
     ///
-    /// `bracket` is the key of a special record, which a transaction puts before its first write
-    /// and deletes after its last. Watchers would take any expiry between the two for a write of
-    /// the transaction. So only the expiries of the written keys are published there, and a
-    /// [`Shown`](ChangeKind::Shown) change of `bracket` precedes each of them as a marker.
+    /// `bracket` is the key of a marker record, which a transaction puts before its first write and
+    /// deletes after its last. Watchers attribute all changes in between to the transaction. So the
+    /// only expiries that are published there are those of keys that the transaction writes. To set
+    /// each of them apart, a [`Shown`](ChangeKind::Shown) change of `bracket` precedes it.
     ///
-    /// The expired fields of a hash get one [keyspace notification](Store::announce_expiry), which
-    /// is published as the value of a [`Hidden`](ChangeKind::Hidden) change of `bracket`. It
-    /// precedes the changes of the fields, and any later write of the hash. A field that arrives
-    /// already expired, and not between a put and a delete of `bracket`, gets no such notification.
+    /// The expired fields of a hash get one [keyspace notification](Store::announce_expiry)
+    /// together. It is published as the value of a [`Hidden`](ChangeKind::Hidden) change of
+    /// `bracket`, before the changes of the fields and before any later write of the hash. A field
+    /// that has already expired when it arrives gets no such notification, unless it is part of a
+    /// transaction with the marker.
     pub fn publish_expiries<S: Store>(
         &mut self,
         bracket: &'static [u8],
@@ -391,9 +392,10 @@ impl Feed {
     /// Handles a change of the *bracket*, the special record whose put and delete enclose a
     /// transaction. The record now has `values`.
     ///
-    /// A put carries encoded keyspace notifications of the transaction, which are collected in
-    /// `announced`. The delete ends the transaction. If no write has consumed `announced` by then,
-    /// the expired hash fields of the keys in those notifications are published now.
+    /// Each put of the record carries encoded keyspace notifications of the transaction, which are
+    /// collected in `announced`. The transaction's first write takes them, and publishes the
+    /// expired fields of the hashes that they name. If the transaction ends without a write, that
+    /// is done here, at the delete of the record.
     fn follow_bracket<S: Store>(&mut self, values: &[Entry], replica: &Replica<S>) {
         let Some(piece) = values.last().and_then(|it| it.value.as_deref()) else {
             return self.announce_fields_ahead(replica.change_time(), replica);
@@ -477,8 +479,9 @@ impl Feed {
         }
     }
 
-    /// Updates the expiry index for a change of `key`. Returns true if the expiry of every removed
-    /// value was already published.
+    /// Updates the index of upcoming expiries after the values of `key` have changed from `before`
+    /// to `after`. Returns true if watchers were already told that each removed value has expired,
+    /// so that its removal need not be published.
     fn follow_expiries<S: Store>(
         &mut self,
         key: &[u8],
@@ -752,8 +755,9 @@ fn visibility_change(key: &[u8], before: &[&Entry], after: &[&Entry]) -> Option<
     change_of_entry(key, kind, newest, differ(after))
 }
 
-/// Describes the current state of `key` as a change. The kind is `shows` if a value is visible, and
-/// otherwise `shows_none`.
+/// Builds a change that describes the current state of `key`. The change has the kind `shows` if
+/// readers see a value, and the kind `shows_none` otherwise. Returns `None` if the key has no
+/// stored value.
 fn current_change<S: Store>(
     key: &[u8],
     shows: ChangeKind,
@@ -787,7 +791,7 @@ fn new_change(key: &[u8], kind: ChangeKind, value: Arc<[u8]>) -> KeyChange {
     KeyChange { number: 0, key, kind, value, expires: None, contested: false, is_announced: false }
 }
 
-/// The memory limit of the index, in bytes.
+/// The memory limit of the [`ExpiryIndex`], in bytes.
 const MAX_INDEX_BYTES: usize = 16 << 20;
 
 const ITEM_OVERHEAD: usize = 64;
@@ -1065,8 +1069,9 @@ impl Backlog {
     }
 
     /// Takes `change`, which the feed has just dropped, and keeps it if a reader has not read it
-    /// yet. Then drops the oldest changes while the backlog has more than `limit` plus
-    /// `largest_step` bytes.
+    /// yet. Then drops the oldest changes while the backlog exceeds `limit` bytes. The largest
+    /// burst of changes under one hold of the table's lock does not count towards the limit,
+    /// because no reader could have kept up with it.
     fn offer(&mut self, mut change: Arc<KeyChange>, limit: usize) {
         let Some(shrink) = self.shrink.filter(|_| self.is_needed(&change)) else { return };
         debug_assert!(self.changes.back().is_none_or(|last| last.number + 1 == change.number));

@@ -239,9 +239,9 @@ pub enum Resolution<'a> {
         /// Expiry time of the value.
         expires: Option<Millis>,
     },
-    /// Replaces the siblings with a value that counts as only as new as `sibling`, like a TTL
-    /// update of that sibling (rule "Expiry and clocks"). So the value loses against any concurrent
-    /// write that replaces `sibling`.
+    /// Replaces the siblings with a value that counts as no newer than `sibling`. So the value
+    /// loses against any concurrent write that replaces `sibling`, as a TTL update of that sibling
+    /// would (rule "Expiry and clocks").
     Amend {
         /// The value that replaces the siblings.
         value: &'a [u8],
@@ -280,11 +280,13 @@ impl Siblings {
         self.alarms
     }
 
-    /// Records that `key` now has `values` values. Returns true if the key had an [`Alarm`], which
-    /// this change ends.
+    /// Records that `key` now has `values` values. Returns true if the policy had left the key's
+    /// conflict to a person. That mark, the [`Alarm`], is removed, because the conflict has ended
+    /// or changed.
     fn count(&mut self, key: &[u8], values: usize) -> bool {
         let before = if values > 1 {
-            // A changed set of siblings is a new conflict, so the old alarm ends here too.
+            // A changed set of siblings is a new conflict, on which the policy must run again. So
+            // clear the mark that left the old conflict to a person.
             self.keys.insert(key.into(), None)
         } else {
             self.keys.remove(key)
@@ -295,7 +297,8 @@ impl Siblings {
         is_over
     }
 
-    /// Clears the [`Alarm`] of every key, and returns the keys that had an alarm.
+    /// Clears all [`Alarm`]s, the marks on keys whose conflict the policy has left to a person.
+    /// Returns the keys that had such a mark.
     fn end_alarms(&mut self) -> Vec<Box<[u8]>> {
         self.alarms = 0;
         let keys = self.keys.iter_mut();

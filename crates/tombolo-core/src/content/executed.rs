@@ -19,8 +19,8 @@ use alloc::collections::btree_map::{BTreeMap, Entry};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// A request is forgotten when this many new periods of [`REQUEST_MEMORY_SPAN`] have begun since it
-/// was recorded.
+/// A request is forgotten when this many new periods have begun since it was recorded. Time is
+/// divided into *periods* of the length [`REQUEST_MEMORY_SPAN`].
 ///
 /// A request must be remembered for at least one full period. The number is 4 because up to three
 /// period changes can count against a request right away. Two can come in quick succession, because
@@ -36,7 +36,8 @@ pub struct ExecutedRequests {
     /// The number that the next recorded request gets. Requests are numbered in the order in which
     /// this node learns of them, so that a sync response can use the number as a cursor.
     next: u64,
-    /// The time of the last tick, divided by [`REQUEST_MEMORY_SPAN`].
+    /// The number of the current *period*: the time of the last tick, divided by
+    /// [`REQUEST_MEMORY_SPAN`]. The age of a request is counted in such periods.
     period: u64,
     /// The number of times that `period` has changed.
     span: u64,
@@ -119,16 +120,18 @@ impl ExecutedRequests {
         if id.number >= requester.floor
             && let Entry::Vacant(slot) = requester.executions.entry(id.number)
         {
-            // `old` means that the peer recorded the request in an earlier period, so count it as
-            // one period old here too. Otherwise two nodes could refresh each other's copy with
-            // every sync, and never forget the request.
+            // The age of a request is counted in periods of `REQUEST_MEMORY_SPAN`. `old` means that
+            // the peer recorded the request before its current period, so count the request as one
+            // period old here too. Otherwise two nodes could refresh each other's copy with every
+            // sync, and never forget the request.
             let span = self.span.saturating_sub(old.into());
             slot.insert(Execution { dot, payload, is_payload_lost, learned: self.next, span });
             self.next += 1;
         }
     }
 
-    /// Forgets the requests that were recorded [`REMEMBERED_PERIODS`] periods ago.
+    /// Forgets the requests that are too old: [`REMEMBERED_PERIODS`] periods of the length
+    /// [`REQUEST_MEMORY_SPAN`] have begun since they were recorded.
     pub fn tick(&mut self, now: Millis) {
         let period = now.0 / REQUEST_MEMORY_SPAN;
         if period == self.period {
@@ -148,8 +151,10 @@ impl ExecutedRequests {
         });
     }
 
-    /// Returns the remembered requests starting at position `after`, up to about `limit` bytes, and
-    /// the position at which to continue.
+    /// Returns a portion of the remembered requests, of about `limit` bytes, for a sync or a
+    /// snapshot. The requests are numbered in the order in which this node learned of them. The
+    /// portion starts at the number `after`, and the second result is the number at which to
+    /// continue.
     pub fn after(&self, after: u64, limit: usize) -> (Vec<ExecutedRequest>, u64) {
         assert!(after <= self.next, "a response continues at the given cursor");
         let mut later = Vec::new();

@@ -186,7 +186,8 @@ impl<S: Store> TableContent<S> {
         self.feed.watch(&mut self.replica)
     }
 
-    /// Publishes the values that have expired. See [`Feed::publish_expiries`].
+    /// Adds a delete to the feed for values that have expired, so that watchers learn of them on
+    /// time. Returns true if more are due. [`Feed::publish_expiries`] explains `bracket`.
     pub fn publish_expiries(&mut self, bracket: &'static [u8]) -> bool {
         self.feed.publish_expiries(bracket, &self.replica)
     }
@@ -202,8 +203,8 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Publishes changes of records whose owners went up or down. See
-    /// [`Feed::publish_owner_changes`].
+    /// Does one step of telling watchers of the records that disappeared or reappeared, because
+    /// their owner went down or came back. See [`Feed::publish_owner_changes`].
     pub fn publish_owner_changes(&mut self, limit: usize) -> bool {
         self.feed.publish_owner_changes(&self.replica, limit)
     }
@@ -305,7 +306,8 @@ impl<S: Store> TableContent<S> {
         }
     }
 
-    /// Writes `record` outside of a direct transaction, and updates all derived state at once.
+    /// Writes `record` outside of a direct transaction. The live dots, the conflict log and the
+    /// feed are updated at once, and not at a later commit.
     #[inline(never)]
     fn write_at_once(
         &mut self,
@@ -424,7 +426,9 @@ impl<S: Store> TableContent<S> {
         self.replica.end_change();
     }
 
-    /// Merges a version that an op or a sync has brought. See [`Replica::merge`] for `exact`.
+    /// Merges the version `new`, which an op or a sync has brought, and removes the versions
+    /// `replaces`. `exact` is true for an op, which names exactly the versions that its writer had
+    /// seen.
     #[inline]
     fn merge_version(&mut self, key: &[u8], replaces: &[Dot], new: EntryRef<'_>, exact: bool) {
         let late_lease = self.replica.lease_of_late_grant(key, &new);
@@ -538,9 +542,9 @@ impl<S: Store> TableContent<S> {
     /// Does so only if the entry has not expired by what this node now knows (see
     /// [`Replica::keeps`]). Returns true if the entry was restored.
     pub fn restore(&mut self, key: &[u8], entry: EntryRef<'_>) -> bool {
-        // Always restore a TTL record. `keeps` accepts a TTL record only while expired elements are
-        // stored under it, but a sync sends the TTL record before its elements. So `keeps` would
-        // wrongly refuse the record.
+        // Always restore a TTL record. `Replica::keeps` accepts a TTL record only while elements of
+        // its collection are stored, but a sync sends the TTL record before those elements. So
+        // `keeps` would wrongly refuse the record.
         let is_ttl_record = self.replica.store().may_hide_others(key);
         let time = self.replica.time();
         let is_alive = is_ttl_record || self.replica.keeps(key, &entry, time, Reclaimer::ThisNode);
@@ -632,9 +636,10 @@ impl<S: Store> TableContent<S> {
             Resolution::Amend { sibling, .. } => {
                 (sibling.meta.config_version, Some(sibling.as_ref().original()))
             }
-            // This write is a delete of the other siblings. Give it the config version of the kept
-            // sibling. Under a later config the delete might leave a tombstone, which would remove
-            // the kept sibling too.
+            // This write is a delete of the other siblings. Give it the kept sibling's config
+            // version (the number of table alterations that its writer knew). If the table was
+            // altered to `last_writer_wins` since, a delete under the current config would leave a
+            // tombstone, which would remove the kept sibling too.
             Resolution::Keep(sibling) => (sibling.meta.config_version, None),
             Resolution::Value { .. } | Resolution::Delete => (self.replica.config_version(), None),
         };
@@ -678,7 +683,8 @@ impl<S: Store> TableContent<S> {
     }
 }
 
-/// Client leases: publishing their events, and reclaiming and restoring their entries.
+/// Client leases: telling watchers when they end or return, and reclaiming and restoring their
+/// records.
 impl<S: Store> TableContent<S> {
     /// If a client lease of `key` has ended or become live again, and watchers do not know that
     /// yet, publishes the event for `key` now. Call this before every change of the key, so that
@@ -760,13 +766,15 @@ impl<S: Store> TableContent<S> {
         self.request_reclaimed();
     }
 
-    /// Keeps or reclaims an entry of the lease `id`, now that a peer has reclaimed the entry.
+    /// Called when a peer has reclaimed the version `dot` of `key`, which belongs to the client
+    /// lease `id`. If the lease is live here, this node keeps the version, and asks its peers to
+    /// sync it back. If this node is already freeing the lease, it reclaims the version too.
     fn follow_lease_reclaim(&mut self, id: LeaseId, key: &[u8], dot: Dot) {
         match self.replica.lease(id).map(|lease| lease.phase) {
             Some(LeasePhase::Live) => self.schedule_restore_syncs(RestoreSyncs::Offer),
-            // Keep the entry, but do not ask the peers to sync from this node: two nodes in this
-            // state would ask each other for ever. Unless a renewal arrives, this node soon frees
-            // the lease itself.
+            // The lease is not live here, but may still become live. Keep the version, but do not
+            // ask the peers to sync from this node: two nodes in this state would ask each other
+            // for ever. Unless a renewal arrives, this node soon frees the lease itself.
             Some(LeasePhase::TimedOut | LeasePhase::Incomplete) => {}
             _ => self.reclaim_lease_entry(id, key, dot, false),
         }

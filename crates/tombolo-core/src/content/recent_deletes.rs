@@ -51,7 +51,7 @@ pub struct RecentDeletes {
     dropped_count: u64,
 }
 
-/// One generation of remembered deletes. All its deletes are forgotten together.
+/// A group of remembered deletes from one span of time, which are all forgotten together.
 #[derive(Default, Debug)]
 struct DeleteGeneration {
     /// For each deleted value, a hash of its key and of the write that created the value.
@@ -74,8 +74,8 @@ pub struct StaleTtlUpdates {
     pub key: Box<[u8]>,
     /// The write that made the value.
     pub original: OriginalWrite,
-    /// The config version under which the TTL updates were written (see
-    /// `WriteMeta::config_version`). The write that deletes them uses the same config version.
+    /// The number of table alterations that the writers of the TTL updates knew (see
+    /// `WriteMeta::config_version`). The write that deletes the updates carries the same number.
     pub config_version: u8,
     /// The dots of the TTL updates.
     pub dots: Vec<Dot>,
@@ -137,9 +137,10 @@ impl RecentDeletes {
         named: OriginalWrite,
         replica: &Replica<S>,
     ) {
-        // In a bag, one delete may remove equal values of several owners, so remember them all. But
-        // not if the delete leaves a tombstone: it then also removes values that its writer had not
-        // seen, and those must not be remembered as deleted.
+        // In a bag (a table with several values for each key), one delete may remove equal values
+        // of several owners, so remember all those values. The exception is a delete that leaves a
+        // tombstone. Such a delete also removes values that its writer had not seen, and those must
+        // not be remembered as deleted.
         let removes_copies =
             replica.is_bag() && !replica.remembers_deletes_of(delete.meta.config_version);
         let copies =

@@ -64,11 +64,12 @@ use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Number of rounds over which one sweep of a table is spread.
+/// The scan for expired values covers the table in this many rounds of garbage collection. A round
+/// begins about ten times a second.
 const ROUNDS_PER_SWEEP: usize = 16;
 
-/// Maximum number of records that one round of a sweep examines, so that a large idle table costs
-/// little.
+/// The maximum number of records that the scan for expired values examines in one round of garbage
+/// collection, so that a large idle table costs little.
 const MAX_EXAMINED_PER_ROUND: usize = 100_000;
 
 /// Approximate memory of a tombstone, in bytes.
@@ -85,16 +86,18 @@ const GRACE_FACTOR: u64 = 4;
 /// Progress of a table's garbage collection.
 #[derive(Default, Debug)]
 pub(super) struct GcState {
-    /// True if a round has begun and is not over.
+    /// True while a *round* is under way: a series of calls of [`Table::gc`], which ends when that
+    /// returns false.
     in_round: bool,
-    /// The start of the next step of the sweep.
+    /// The position at which the scan for expired values continues.
     next: WalkCursor,
-    /// Number of records that the current round has yet to examine.
+    /// The number of records that the scan for expired values has yet to examine in the current
+    /// round of garbage collection.
     left: usize,
-    /// Number of rounds since `age_dots` last let the reclaimed dots age by one generation.
+    /// The number of rounds of garbage collection since `age_dots` last did its periodic work.
     rounds: usize,
-    /// The garbage that was dropped early, while it is still open whether all nodes have got its
-    /// deletes. The oldest comes first.
+    /// The garbage that was dropped early to save memory, as long as it is unknown whether all
+    /// nodes have received the deletes that it stood for. The oldest comes first.
     dropped_items: VecDeque<DroppedItems>,
 }
 
@@ -126,9 +129,9 @@ pub(super) struct HiddenSweep {
     /// The time at which the hidden records were last counted, and whether memory was under
     /// pressure then.
     last_count: (Millis, bool),
-    /// The processes whose records the current walk frees.
+    /// The processes whose records the current scan of the table frees.
     targets: BTreeSet<Incarnation>,
-    /// The start of the next step, while a walk is under way.
+    /// The position at which the scan of the table continues. `None` unless a scan is under way.
     next: Option<WalkCursor>,
     /// For each process, the number of its versions that the last scan could not free: its
     /// tombstones, and the values that other nodes wrote for it and that it may lack. Another scan
@@ -137,7 +140,8 @@ pub(super) struct HiddenSweep {
 }
 
 impl HiddenSweep {
-    /// Returns true if a walk is under way, or will become due by itself.
+    /// Returns true if a scan for records to free is under way, or may become due merely because
+    /// time passes.
     pub(super) fn is_pending(&self) -> bool {
         self.next.is_some() || !self.former_nodes.is_empty() || !self.last_reports.is_empty()
     }
@@ -205,9 +209,10 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Decides whether garbage that was dropped early may have been needed. Its items count as an
-    /// overrun, which operators see, if a node is unreachable, has writes that this node has not
-    /// merged, or lags far behind. They are forgotten once all nodes have confirmed their deletes.
+    /// Decides, for garbage that was dropped early to save memory, whether another node may have
+    /// needed it. If a node is unreachable, has writes that this node has not merged, or lags far
+    /// behind, the items are counted in [`Table::overruns`], which operators see. If instead all
+    /// nodes confirm that they have the deletes, no harm was done, and the items are not counted.
     fn count_overruns(&mut self, now: Millis) {
         while let Some(oldest) = self.gc.dropped_items.front() {
             let nodes = || self.nodes().iter().copied();
@@ -250,18 +255,18 @@ impl<S: Store> Table<S> {
         self.content.executed_mut().tick(now);
         self.content.forget_stable(|origin, replica| self.stability.stable(origin, replica));
         self.deactivate_origins();
-        // Do this even without a running response, so that the list of newly reclaimed dots does
-        // not grow.
+        // Do this even if no sync response is being sent, because the call also empties the list of
+        // newly reclaimed dots, which would otherwise grow without limit.
         self.responses.note_reclaimed(&mut self.content);
         self.age_dots();
         let records = self.len() + self.tombstones();
         self.gc.left = records.div_ceil(ROUNDS_PER_SWEEP).min(MAX_EXAMINED_PER_ROUND);
     }
 
-    /// Every `reclaimed_rounds` rounds, compacts the memory of the live dots, and lets the
-    /// reclaimed dots age by one generation. The oldest generation then becomes dead, unless a
-    /// disconnected node may still have its records. This is postponed while a sync may restore
-    /// reclaimed records.
+    /// Does two periodic tasks, once in `reclaimed_rounds` rounds of garbage collection. It
+    /// compacts the memory of the live dots. And it drops the oldest reclaimed dots, so that their
+    /// records can no longer be restored, unless a disconnected node may still have those records.
+    /// Both tasks are postponed while a sync may restore reclaimed records.
     fn age_dots(&mut self) {
         self.gc.rounds += 1;
         if self.gc.rounds < self.limits.reclaimed_rounds || self.may_restore() {
@@ -293,11 +298,11 @@ impl<S: Store> Table<S> {
     /// they would learn of an expiry only when garbage collection removes the value. Returns true
     /// if there is more to do.
     ///
-    /// `bracket` is the key of a marker record, which keeps unrelated expiries out of a
-    /// transaction's changes. A transaction with keyspace notifications begins by writing the
-    /// marker, and ends by deleting it. Between those two changes, the feed has only the expiries
-    /// of keys that the transaction writes. Each such expiry directly follows a
-    /// [`Shown`](crate::ChangeKind::Shown) change of the marker.
+    /// `bracket` is the key of a marker record. A transaction with keyspace notifications writes
+    /// the marker first, and deletes it last, so that watchers can tell which changes belong to the
+    /// transaction. Between those two changes, the feed has only the expiries of keys that the
+    /// transaction writes. To set such an expiry apart from the transaction's own changes, a
+    /// [`Shown`](crate::ChangeKind::Shown) change of the marker directly precedes it.
     pub fn publish_expiries(&mut self, time: Millis, bracket: &'static [u8]) -> bool {
         self.set_wall(time);
         self.content.publish_expiries(bracket)
@@ -443,9 +448,9 @@ impl<S: Store> Table<S> {
     /// tombstones have deleted. Ops cannot be refused, so a node that is too busy for garbage
     /// collection would otherwise run out of memory.
     ///
-    /// [`Table::apply_op`] calls this itself. Before a batch, the driver calls it in short steps
-    /// until it returns false. The ops of a peer that is not attached are ignored, so nothing is
-    /// freed for them.
+    /// [`Table::apply_op`] calls this itself. Before the ops of a transaction, the driver calls it
+    /// in short steps until it returns false. If this node does not replicate the table with
+    /// `peer`, the ops will be ignored, so nothing is freed for them.
     #[inline]
     pub fn free_cleared_for_ops(&mut self, peer: Incarnation, ops: usize) -> bool {
         self.can_free() && self.is_attached(peer) && self.free_cleared_for(ops)
@@ -526,8 +531,10 @@ impl<S: Store> Table<S> {
         true
     }
 
-    /// Saves the reports of the nodes that are not in `remaining`, before
-    /// [`Stability`](crate::stability::Stability) forgets those nodes.
+    /// Saves the last reported `seen` of each node that is leaving the membership, that is, of each
+    /// node that is not in `remaining`. [`Stability`](crate::stability::Stability) is about to
+    /// forget those nodes, but their reports are still needed to tell which of their records they
+    /// lack.
     pub(super) fn save_last_reports(&mut self, remaining: &BTreeSet<Incarnation>) {
         if !self.content.replica().hides_owners() {
             return;
@@ -776,9 +783,9 @@ impl<S: Store> Table<S> {
         entries.len()
     }
 
-    /// Frees the next records of a client lease whose grant record is already gone. A record that
-    /// other nodes may lack can stay for now. Visits about `limit` records, and returns their
-    /// number.
+    /// Frees the next records of an ended client lease, whose grant (the record that created it) is
+    /// already gone. A record that other nodes may lack is kept for now, unless memory is under
+    /// pressure. Visits about `limit` records, and returns their number.
     fn free_lease_records(&mut self, id: LeaseId, is_under_pressure: bool, limit: usize) -> usize {
         let replica = self.content.replica();
         // A revocation from the other side of a partition can arrive after the grant was reclaimed
