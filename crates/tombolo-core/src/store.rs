@@ -88,7 +88,8 @@ const MAX_SHORT_BATCH: usize = 1_024;
 /// Bytes of values up to which a batch is [short](BatchKind::Short).
 const MAX_SHORT_BATCH_BYTES: usize = 1 << 20;
 
-/// Number of steps of a walk over the reference store: few, so that a simulated walk ends soon.
+/// The number of steps in which [`BTreeStore`] scans all its records. It is small, so that a scan
+/// in a simulation ends soon.
 const REFERENCE_STEPS: u64 = 4;
 
 /// A change of one record that a sync would make. It is used to estimate memory.
@@ -119,7 +120,8 @@ impl Replacement<'_> {
     }
 }
 
-/// The position at which a walk over a store continues. The default is the beginning.
+/// The position at which a *walk*, a scan of all records in short steps, continues. The default is
+/// the beginning.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct WalkCursor {
     /// A number that never decreases during a walk. Only the store knows its meaning.
@@ -138,7 +140,8 @@ impl WalkCursor {
     }
 }
 
-/// The way in which a store makes the changes of a batch.
+/// The way in which a store makes the changes of a *batch*, a group of changes that readers see at
+/// once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BatchKind {
     /// Edits collections in place, so their readers wait until the commit. Readers of the batch's
@@ -147,7 +150,7 @@ pub enum BatchKind {
     /// Edits clones of the collections, so no reader waits. A clone shares its memory with the
     /// original, and a page of elements is copied only when it is first edited.
     Long,
-    /// A short batch that can be rolled back. It must not write a range tombstone.
+    /// Works like `Short`, but can be rolled back. Such a batch must not write a range tombstone.
     Direct,
 }
 
@@ -169,18 +172,20 @@ impl BatchKind {
     }
 }
 
-/// A callback for a record's key and one of its versions. It can end the walk.
+/// A callback that gets a record's key and one of its versions during a scan. It can end the scan
+/// early.
 pub type EntryVisitor<'s> = dyn FnMut(&[u8], EntryRef<'_>) -> ControlFlow<()> + 's;
 
 /// The in-memory store of one table, with a single writer.
 ///
-/// A walk over all records is made of steps that are short however many records there are, and the
-/// store may change between two of them.
+/// A *walk* is a scan of all records. It is made of steps that are short however many records there
+/// are, and the store may change between two steps.
 pub trait Store {
     /// Calls `visit` for every version of the record `key`.
     fn entries(&self, key: &[u8], visit: &mut dyn FnMut(EntryRef<'_>));
 
-    /// Splits the encoded key of a record into the client key, a role and a name.
+    /// Splits the encoded key of a record into its parts. For the field `f` of the hash `h`, these
+    /// are the key that clients see (`h`), the record's role (a field), and its name (`f`).
     fn locate(encoded: &[u8]) -> RecordKey<'_>
     where
         Self: Sized,
@@ -188,8 +193,9 @@ pub trait Store {
         RecordKey::string(encoded)
     }
 
-    /// Opens a client key, to change its records. Within a batch, opening the same key again needs
-    /// no lookup.
+    /// Returns a handle for changing the records of `key`, which is a key as clients know it, such
+    /// as an entire hash. Between [`Store::begin`] and [`Store::commit`], opening the same key
+    /// again needs no lookup.
     fn open_key<'s>(&'s mut self, key: &'s [u8]) -> impl KeyCursor + 's
     where
         Self: Sized;
@@ -220,11 +226,13 @@ pub trait Store {
     /// that is `None`. The store wakes the clients that are blocked on the key.
     fn note_change(&mut self, _key: &[u8], _value: Option<&[u8]>) {}
 
-    /// Does one step of a walk, starting at `from`: calls `visit` for some keys, with all entries
-    /// of a key in a row. Returns the start of the next step, or `None` at the end.
+    /// Does one short step of a *walk*, a scan of all records, starting at `from`. Calls `visit`
+    /// for the versions of some keys, with all versions of a key in a row. Returns the start of the
+    /// next step, or `None` at the end.
     ///
     /// A key that is in the store throughout the walk is visited exactly once. A step visits a few
-    /// hundred keys at most. During a batch, neither guarantee holds for collections.
+    /// hundred keys at most. Between [`Store::begin`] and [`Store::commit`], neither guarantee
+    /// holds for collections.
     fn walk(
         &self,
         from: &WalkCursor,
@@ -244,7 +252,8 @@ pub trait Store {
         self.walk(from, visit)
     }
 
-    /// Replaces the content of `records` by the records of `page`.
+    /// Decodes `page`, a block of a collection's elements from a sync or a snapshot, and replaces
+    /// the content of `records` by its records.
     ///
     /// # Errors
     ///
@@ -275,8 +284,9 @@ pub trait Store {
         }
     }
 
-    /// Calls `visit` for the entries of all records of the client key `key`, until it breaks. The
-    /// entries of one record come in a row, and a TTL record comes before the elements.
+    /// Calls `visit` for the versions of all records under `key`, such as all fields of a hash,
+    /// until `visit` breaks. The versions of one record come in a row, and a TTL record comes
+    /// before the elements.
     fn walk_key(&self, key: &[u8], visit: &mut EntryVisitor<'_>) -> ControlFlow<()> {
         let mut flow = ControlFlow::Continue(());
         self.entries(key, &mut |entry| {
@@ -391,7 +401,8 @@ pub trait Store {
         false
     }
 
-    /// The client key that `record` belongs to.
+    /// The key that `record` belongs to, as clients know it. For a field of a hash, that is the key
+    /// of the hash.
     fn key_of(record: &[u8]) -> &[u8]
     where
         Self: Sized,
@@ -437,7 +448,8 @@ pub trait Store {
     /// table is still counting, after a lease has ended or returned.
     fn show_hidden_keys(&mut self, _count: Option<usize>) {}
 
-    /// Publishes to concurrent readers whether the table is catching up (rule "Catching up").
+    /// Tells concurrent readers whether the table is *catching up*, so that they may see part of a
+    /// transaction (rule "Catching up").
     fn show_catching_up(&mut self, _is_catching_up: bool) {}
 
     /// Updates the store's own indexes for a limited number of records that disappeared or
@@ -515,7 +527,8 @@ impl Store for BTreeStore {
 pub struct RecordKey<'a> {
     /// The form that ops, syncs and fingerprints use.
     pub encoded: &'a [u8],
-    /// The client key that the record belongs to.
+    /// The key that the record belongs to, as clients know it. For a field of a hash, that is the
+    /// key of the hash.
     pub key: &'a [u8],
     /// For a record of a collection: its role, such as "field of a hash", and its name, such as the
     /// name of the field. Only the store knows what a role means. `None` for the string under
@@ -531,8 +544,8 @@ impl<'a> RecordKey<'a> {
     }
 }
 
-/// A handle for changing the records of one client key, from [`Store::open_key`]. Every `record`
-/// that is passed to it must belong to that key.
+/// A handle for changing the records under one key, such as the fields of one hash, from
+/// [`Store::open_key`]. Every `record` that is passed to it must belong to that key.
 ///
 /// Outside of a batch, readers see the changes once the cursor is dropped, or earlier.
 pub trait KeyCursor {
@@ -563,7 +576,8 @@ pub trait KeyCursor {
 /// An estimate of the bytes that a record takes in a chunk, beside its key and its values.
 pub(crate) const RECORD_OVERHEAD: usize = 64;
 
-/// A page of a collection, as a sync or a snapshot carries it.
+/// A *page* as a sync or a snapshot carries it. A page is a block in which the store packs many
+/// elements of one collection, and is much faster to copy than the single elements.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChunkPage {
     /// The key of the collection, as clients know it.
@@ -589,7 +603,8 @@ impl ChunkPage {
 #[error("a page of a collection is malformed")]
 pub struct MalformedPage;
 
-/// A page that a [walk](crate::Store::walk_pages) has met.
+/// A *page*, a block of one collection's elements, as a
+/// [scan of the store](crate::Store::walk_pages) finds it.
 pub trait StoredPage {
     /// The key of the collection, as clients know it.
     fn key(&self) -> &[u8];
@@ -622,7 +637,8 @@ pub enum PageChoice {
     SkipAndPause,
 }
 
-/// The records of an unpacked page, in the page's order. The memory is reused for the next page.
+/// The records that [`Store::unpack_page`] has decoded from a *page*, a block of one collection's
+/// elements. They are in the page's order. The memory is reused for the next page.
 #[derive(Default, Debug)]
 pub struct PageRecords {
     records: Vec<UnpackedRecord>,
