@@ -466,7 +466,7 @@ impl<S: Store> Replica<S> {
         // Choose how the store hides the unfinished batch from readers. A `Short` batch edits
         // collections in place, and makes readers wait. A `Long` batch edits copies of the
         // collections, so no reader waits. A table without collections has nothing to copy, so it
-        // always uses `Long`.
+        // uses `Long` in place of `Short` at no cost.
         let must_not_block = kind == BatchKind::Short && !self.has_collections;
         self.store.begin(if must_not_block { BatchKind::Long } else { kind });
     }

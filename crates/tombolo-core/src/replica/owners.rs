@@ -96,7 +96,8 @@ impl Owners {
         !self.purged.is_empty()
     }
 
-    /// Counts a change that has replaced the versions `removed` by `new`.
+    /// Updates the number of records of each owner, after the versions `removed` were replaced by
+    /// `new`.
     #[inline]
     pub(super) fn count_change(&mut self, removed: &[RemovedVersion], new: Option<&EntryRef<'_>>) {
         // A client that overwrites its own records through the same leader changes no count.
@@ -156,7 +157,8 @@ impl<S: Store> Replica<S> {
         self.owners.leases.visible.set_processes(up.iter().flatten().copied());
         self.owners.up = up;
         self.sum_hidden_groups();
-        // Watchers get events only for the owners whose visibility has changed.
+        // Find the owners whose records have become hidden or visible. Watchers get events only for
+        // those.
         let hides: BTreeSet<Incarnation> = self.hidden_owners().collect();
         let mut toggled: Vec<Incarnation> = hidden.symmetric_difference(&hides).copied().collect();
         if is_switched {
@@ -267,8 +269,8 @@ impl<S: Store> Replica<S> {
 
 /// Counts the keys that readers do not see because their owners are down, for `DBSIZE`. The keys
 /// are grouped by the set of processes that own their values. For example, a key with siblings of
-/// nodes A and B is in the group {A, B}, and is hidden while both are down. The overview
-/// maintains the groups.
+/// nodes A and B is in the group {A, B}, and is hidden while both are down. See "Counting hidden
+/// keys" in the overview of this module.
 #[derive(Default, Debug)]
 pub(super) struct KeyGroups {
     /// The number of keys in each group. A group is a sorted list of processes. Groups without keys
@@ -318,7 +320,7 @@ pub(super) fn is_counted(key: &[u8]) -> bool {
     !key.starts_with(&LeaseId::RECORDS[..3])
 }
 
-/// Counting the hidden keys.
+/// Counting the keys that readers do not see because their owners are down, for `DBSIZE`.
 impl<S: Store> Replica<S> {
     /// Updates the count of hidden keys after the store has replaced the versions `removed` of
     /// `key` by `new`. Keys are counted in groups, by the owners of their values, so the key may
@@ -370,8 +372,8 @@ impl<S: Store> Replica<S> {
         self.move_key(&before, &after);
     }
 
-    /// Counts one key in another group of `key_groups`, because its values belonged to the owners
-    /// `before`, and now belong to the owners `after`.
+    /// Updates [`KeyGroups`], which counts keys by the owners of their values, for one key. The
+    /// key's values belonged to the owners `before`, and now belong to the owners `after`.
     fn move_key(&mut self, before: &[Incarnation], after: &[Incarnation]) {
         if before == after {
             return;
@@ -384,8 +386,8 @@ impl<S: Store> Replica<S> {
         }
     }
 
-    /// Adjusts the count of keys in the group for `owners`, the owners of one key's values. `by` is
-    /// 1 to add the key, and -1 to remove it.
+    /// Adds one key to [`KeyGroups`] if `by` is 1, or removes it if `by` is -1. Keys are counted
+    /// there in groups, by the owners of their values, and `owners` are those of this key.
     ///
     /// The group depends on which leases among `owners` are live. To remove a key from its old
     /// group, pass the earlier state of the leases that have changed in `was_live`.
