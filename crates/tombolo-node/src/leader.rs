@@ -82,12 +82,13 @@ const MAX_HUNG_CALLS: usize = 4;
 /// transaction, is never marked as long, however large it is.
 const LARGE_JOB_BYTES: usize = 256 << 10;
 
-/// The procedure name that is substituted for a call that cannot be decoded. No node has such a
-/// procedure, so the call is refused.
+/// A request names the registered function (*procedure*) to run. This name is substituted if the
+/// request cannot be decoded. No node has such a procedure, so the request is refused.
 const UNDECODABLE_PROCEDURE: &str = "tombolo.unreadable";
 
-/// A protocol that commits the batches of a [`Sequencer`], and ensures that each request takes
-/// effect at most once.
+/// A protocol that commits the groups of requests (*batches*) that a [`Sequencer`] forms, and
+/// ensures that each request takes effect at most once. There are two: Raft for strict tables, and
+/// local commits under leader leases for all others.
 pub(crate) trait Backend: Sized + Send + Sync + 'static {
     /// The part of a request that only this back end reads, such as where to send the reply.
     type Ticket: Send + Sync;
@@ -116,9 +117,9 @@ pub(crate) trait Backend: Sized + Send + Sync + 'static {
     /// the term has ended.
     fn term(&self, table: &RawTable) -> Option<u64>;
 
-    /// The fast path for a job that is not marked as long, and finds its table's queue empty:
-    /// executes the job on this thread, and replies. Returns false, and does nothing, if this back
-    /// end can commit only in batches, as Raft does.
+    /// The fast path for a request (`job`) that finds its table's queue empty, and is not a long
+    /// one such as a script: executes the request on this thread, and replies. Returns false, and
+    /// does nothing, if this back end can commit only in batches, as Raft does.
     fn execute_at_once(
         self: &Arc<Self>,
         _table: &RawTable,
@@ -134,8 +135,9 @@ pub(crate) trait Backend: Sized + Send + Sync + 'static {
         async { true }
     }
 
-    /// Executes the jobs of a batch, through [`JobBatch::execute`]. It may block only if the batch
-    /// consists of a long job, because only such a batch gets its own thread.
+    /// Executes the requests of a batch, through [`JobBatch::execute`]. It may block only if the
+    /// batch consists of one long request, such as a script, because only such a batch gets its own
+    /// thread.
     fn compute(self: &Arc<Self>, batch: &mut JobBatch<Self>) -> Self::Computed;
 
     /// Commits the result of [`Backend::compute`], and arranges the replies to its jobs. The
@@ -150,15 +152,16 @@ pub(crate) trait Backend: Sized + Send + Sync + 'static {
     /// refusal.
     fn reply(self: &Arc<Self>, table: &RawTable, job: &Job<Self::Ticket>, reply: Reply);
 
-    /// Called when a long job of the table was cancelled because it made no progress, and again
-    /// when that job's thread has finally returned.
+    /// Called when a long request of the table, such as a script, was cancelled because it made no
+    /// progress, and again when that request's thread has finally returned.
     fn note_hanging(self: &Arc<Self>, _table: &RawTable) {}
 }
 
 type Queues<B> =
     BTreeMap<TableId, JobQueue<<B as Backend>::Ticket, <B as Backend>::BackgroundWork>>;
 
-/// The job queues of one back end `B`, and the callers on this node that wait for its replies.
+/// The queues in which this node, as a leader, orders the requests of each table, and the callers
+/// on this node that wait for a reply. `B` is the protocol that commits the requests.
 pub(crate) struct Sequencer<B: Backend> {
     procedures: Arc<Procedures>,
     callers: Callers<B::ReplyDetail>,
@@ -297,9 +300,9 @@ impl<B: Backend> JobBatch<B> {
         self.long.is_some() || self.with_queue(|queue| queue.has_jobs()) == Some(true)
     }
 
-    /// Calls `execute` for each job of the batch in order. Stops when `execute` returns `Break`,
-    /// after [`LEADER_TIME_SLICE`], or when the next job needs another batch, because it is long or
-    /// belongs to another term.
+    /// Calls `execute` for each request (*job*) of the batch in order. Stops when `execute` returns
+    /// `Break`, after [`LEADER_TIME_SLICE`], or when the next job needs another batch: it is a long
+    /// one such as a script, or was sent for another term of leadership.
     pub(crate) fn execute(
         &mut self,
         mut execute: impl FnMut(&Job<B::Ticket>, &Execution<'_>) -> ControlFlow<()>,
@@ -437,14 +440,15 @@ impl<B: Backend> JobBatch<B> {
     }
 }
 
-/// A long job, shared between the thread that runs it and the task that watches its progress.
+/// A request that may block or take long, such as a script. The thread that runs it shares it with
+/// the task that watches its progress.
 struct LongJob<T> {
     waiting: QueuedJob<T>,
     progress: Arc<JobProgress>,
 }
 
-/// The task of one table's queue. It runs one batch after the other, and ends when there is no work
-/// left.
+/// The task of one table's queue. It executes and commits one group of requests (*batch*) after the
+/// other, and ends when there is no work left.
 async fn run_batches<B: Backend>(backend: Arc<B>, table: TableId) {
     // Let the other ready tasks run first, because they may add jobs to the first batch.
     tokio::task::yield_now().await;
@@ -496,8 +500,9 @@ struct QueuedJob<T> {
     _memory: Option<Account>,
 }
 
-/// The jobs of one table in the order of their arrival, and the background work `C` of its back
-/// end. The queue has no limit of its own, because each requester limits its requests in flight.
+/// The requests (*jobs*) of one table in the order of their arrival at the leader. `C` is other
+/// work that needs a commit, such as confirming a linearizable read in Raft. The queue has no limit
+/// of its own, because each requester limits its requests in flight.
 ///
 /// The queue keeps the table's `is_busy` flag set from the arrival of a job until no job is queued
 /// or running. Local writes check that flag, so that they do not overtake a job.
@@ -575,7 +580,8 @@ impl<T, C: Default + PartialEq> JobQueue<T, C> {
         !self.jobs.is_empty()
     }
 
-    /// Returns the background work, and whether a long job is running.
+    /// Returns the work that needs a commit although no request is queued
+    /// ([`Backend::BackgroundWork`]), and whether a long request, such as a script, is running.
     fn background_work(&mut self) -> (&mut C, bool) {
         (&mut self.background_work, self.runs_long_job)
     }
@@ -804,8 +810,8 @@ impl Procedures {
         self.overdue_after
     }
 
-    /// Records a call that has made no progress for `idle`. The call counts as hung until the
-    /// returned value is dropped.
+    /// Records that a long request was cancelled after it had made no progress for `idle`, while
+    /// its thread still runs. The request counts as *hung* until the returned value is dropped.
     fn hang(&self, table: &RawTable, idle: Duration) -> Arc<HungCall> {
         let since = Millis(monotonic().0.saturating_sub(millis(idle)));
         let new = Arc::new(HungCall { id: table.id(), table: table.name().to_owned(), since });
@@ -820,7 +826,8 @@ impl Procedures {
         self.hanging.lock().iter().find_map(Weak::upgrade)
     }
 
-    /// Returns the number of hung calls on this table.
+    /// Returns the number of this table's requests that were cancelled for lack of progress, and
+    /// whose threads still run.
     pub(crate) fn hanging_on(&self, table: TableId) -> usize {
         self.hanging.lock().iter().filter_map(Weak::upgrade).filter(|run| run.id == table).count()
     }

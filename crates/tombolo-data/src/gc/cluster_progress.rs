@@ -27,15 +27,17 @@ use tombolo_core::{ForgottenNode, Incarnation, Millis, Store, Table, VersionVect
 #[derive(Default)]
 pub(crate) struct Contacts {
     nodes: BTreeMap<Incarnation, Contact>,
-    /// Two version vectors from an earlier round: the writes that were stable then, and all writes
-    /// that this node had then. Once the second vector is stable too, the first becomes `settled`.
+    /// Finds the *settled* writes, for which no concurrent write is still in transit anywhere. It
+    /// has two version vectors from an earlier round of garbage collection: the writes that were
+    /// stable then, and all writes that this node had then. Once the second vector is stable too,
+    /// the first becomes `settled`.
     settling: (VersionVector, VersionVector),
     /// The writes that every node has, together with all writes that are concurrent with them. See
     /// [`ClusterProgress::settled`].
     settled: VersionVector,
-    /// This node's version vector at three earlier rounds, the oldest first. The *recipients*,
-    /// which are the nodes that still apply this node's ops, have all reported that they have the
-    /// writes of the first two. This node waits until they all have those of the third.
+    /// This node's version vector at three earlier rounds of garbage collection, the oldest first.
+    /// All nodes that still apply this node's ops have reported that they have the writes of the
+    /// first two vectors. This node is waiting for them to report the writes of the third.
     checkpoints: [Checkpoint; 3],
 }
 
@@ -79,8 +81,8 @@ impl Contacts {
     }
 
     /// Finds the *recipients*: the nodes that are still applying this node's ops, even if they lag.
-    /// If they all have the writes of the latest checkpoint, takes a new checkpoint of this node's
-    /// version vector.
+    /// If they all have the writes of the latest saved copy of this node's version vector (a
+    /// *checkpoint*), saves a new one.
     fn delivery<S: Store>(
         &mut self,
         table: &Table<S>,
@@ -105,14 +107,16 @@ impl Contacts {
 
 #[derive(Default)]
 struct Contact {
-    /// The writes that the other node must report next to count as keeping up: this node's version
-    /// vector at the other node's last confirmation, or when that node was first seen.
+    /// The writes that the other node must report next to count as keeping up. This is this node's
+    /// version vector at the time when the other node last passed this test, or was first seen.
     awaited: VersionVector,
-    /// The last `awaited` vector that the other node has confirmed.
+    /// The last `awaited` vector that the other node's reports have covered. The other node is
+    /// known to have these writes.
     confirmed: VersionVector,
-    /// The version vector that the other node had reported at its last confirmation.
+    /// The version vector that the other node had reported when it was last found to keep up.
     reported: Option<VersionVector>,
-    /// The time of the round that last found the node keeping up, or that first saw the node.
+    /// The time at which garbage collection last found the other node keeping up with this node's
+    /// writes, or first saw that node.
     time: Millis,
     has_confirmed: bool,
     /// True if the node's link has been up in every round since `time`.
@@ -128,9 +132,9 @@ impl Contact {
             return;
         }
         let reported = table.reported(node).map(|(seen, _)| seen);
-        // In a table without new writes, even the last report of a dead node covers all writes. So
-        // the report proves that the node is alive only if this node is applying that node's ops as
-        // they arrive, or if the report has changed.
+        // In a table without new writes, even the last report of a crashed node covers all writes,
+        // and the node would seem to keep up. So the report counts only if the other node is
+        // evidently alive: this node is applying its ops as they arrive, or the report has changed.
         if table.is_current(node) || reported != self.reported {
             self.time = now;
             self.has_stayed_linked = table.is_attached(node);
@@ -159,10 +163,11 @@ pub(crate) struct ClusterProgress {
 /// one node is absent.
 #[derive(Clone)]
 pub(crate) struct Absence {
-    /// The time of the last contact with any absent node, plus one round as a margin. So no absent
-    /// node knows a key that was created after this time.
+    /// The time of the last contact with any node that is now down, cut off or lagging, plus one
+    /// round of garbage collection as a margin. None of these nodes knows a key that was created
+    /// after this time.
     pub(crate) since: Millis,
-    /// This process, and the nodes that are not absent.
+    /// This process, and the nodes that keep up with its writes.
     pub(crate) present: BTreeSet<Incarnation>,
 }
 
@@ -189,16 +194,19 @@ pub(crate) struct DeliveryProgress {
     /// The nodes that keep up with this node's writes, and those that lag behind on a link that has
     /// not broken.
     recipients: Vec<Incarnation>,
-    /// Every recipient has these writes, and everything that any recipient wrote before it got
+    /// The writes that all nodes in `recipients` have. These nodes also have everything that any of
+    /// them wrote before it got these writes, so no concurrent write is still in transit among
     /// them.
     pub(crate) settled: Checkpoint,
 }
 
 impl DeliveryProgress {
-    /// Returns true if every recipient already has all writes of other processes that `table` has.
-    /// This node may then free a record without waiting: no third node's write that the record
-    /// hides is still on its way. This node's own writes need no check, because its ops arrive in
-    /// order.
+    /// Returns true if all nodes that still apply this node's ops already have every write of other
+    /// processes that `table` has.
+    ///
+    /// This node may then free garbage without waiting. For example, a record that cancels node C's
+    /// increments can go, because these increments are no longer on their way to any of those
+    /// nodes. This node's own writes need no check, because its ops arrive in order.
     pub(crate) fn is_complete<S: Store>(&self, table: &Table<S>) -> bool {
         let of_others = table.seen().iter().filter(|(origin, _)| *origin != table.me()).collect();
         self.recipients.iter().all(|node| table.is_confirmed_by(*node, &of_others))
@@ -210,9 +218,10 @@ impl DeliveryProgress {
 #[derive(Default)]
 pub(crate) struct LeaseContacts {
     contacts: Contacts,
-    /// The time of the last round in which each node could be reached. This may be later than the
-    /// node's last confirmation of writes. A lagging node confirms nothing, but may still learn of
-    /// a new lease, and renew that lease after the link has broken.
+    /// For each node, the time of the last round of garbage collection in which that node could be
+    /// reached. This may be later than the time at which the node last kept up with this node's
+    /// writes. A lagging node may still learn of a new client lease, and renew that lease after the
+    /// link has broken.
     last_reached: BTreeMap<Incarnation, Millis>,
     last_round: Millis,
 }
@@ -222,8 +231,8 @@ impl LeaseContacts {
     /// the cluster has forgotten. The table keeps the records of timed-out leases that such nodes
     /// may still renew. Runs at most once in `round_ms` milliseconds, unless a node was removed.
     pub(crate) fn report_to<S: Store>(&mut self, table: &mut Table<S>, now: Millis, round_ms: u64) {
-        // Stability stops waiting for a removed node at once, so the leases must learn of the
-        // removal at once too.
+        // When a node is removed from the cluster, writes become stable without it at once. That
+        // node may still renew client leases, so report the removal to the table at once too.
         let has_same_nodes = self.contacts.nodes.keys().all(|it| table.nodes().contains(it));
         if has_same_nodes && now.0.abs_diff(self.last_round.0) < round_ms {
             return;
@@ -263,11 +272,11 @@ impl LeaseContacts {
             if let Some(node) = known.get(&process) {
                 return Some((*node).clone());
             }
-            // This node has never had contact with the forgotten process. If a sync is running,
-            // wait: the sync may bring a peer's note of the last contact. Otherwise assume the
-            // worst: the process may know every lease so far, and has none of our writes. But
-            // timed-out leases are kept for the process only if the table already had leases two
-            // rounds ago.
+            // The process was removed from the cluster, and this node has never had contact with
+            // it. If a sync is running, wait: the sync may bring a peer's note of the last contact.
+            // Otherwise assume the worst: the process may know every lease so far, and has none of
+            // this node's writes. But keep timed-out leases for the process only if the table
+            // already had leases two rounds of garbage collection ago.
             table.progress().next().is_none().then(|| ForgottenNode {
                 process,
                 since: now.plus(round_ms),

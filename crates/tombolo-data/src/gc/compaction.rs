@@ -28,12 +28,13 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Incarnation, Roster, VersionVector};
 
-/// The progress of one table's compaction. It makes a pass over all shards after each change of the
-/// cluster's membership, and after each sync that has brought writes.
+/// The progress of *compaction* in one table, which combines the counter shards of ended processes.
+/// It scans all shards once (a *pass*) after each change of the cluster's membership, and after
+/// each sync that has brought writes.
 #[derive(Default)]
 pub(crate) struct ShardCompactor {
-    /// The membership, and the table's count of syncs that brought writes, when the latest pass was
-    /// planned.
+    /// The cluster's membership, and the table's count of syncs that brought writes, when the
+    /// latest scan of the shards was planned. A change of either calls for a new scan.
     planned_for: (Arc<Roster>, u64),
     /// True if another pass must follow.
     is_due: bool,
@@ -41,8 +42,8 @@ pub(crate) struct ShardCompactor {
 }
 
 struct CompactionPass {
-    /// This node's version vector when the pass was created. The pass begins only once these writes
-    /// are stable, so it waits for a node that is down and lacks them.
+    /// This node's version vector when this scan of the shards was created. The scan begins only
+    /// once these writes are stable, so it waits for a node that is down and lacks them.
     after: Arc<VersionVector>,
     /// The cursor of the scan of collections. `None` at its end.
     cursor: Option<u64>,
@@ -60,8 +61,8 @@ struct StoredShard<'c> {
 }
 
 impl ShardCompactor {
-    /// Plans a pass if the membership (`roster`) or the count of syncs that brought writes
-    /// (`claims`) has changed. Returns true if a pass is due or running.
+    /// Plans a scan of all counter shards (a *pass*) if the membership (`roster`) or the count of
+    /// syncs that brought writes (`claims`) has changed. Returns true if a pass is due or running.
     pub(crate) fn plan(&mut self, roster: &Arc<Roster>, claims: u64) -> bool {
         if (roster, claims) != (&self.planned_for.0, self.planned_for.1) {
             self.planned_for = (Arc::clone(roster), claims);
@@ -155,29 +156,32 @@ fn freeze_or_compact(
     let is_frozen = |it: &StoredShard<'_>| it.entry.value.is_some_and(CounterShard::is_frozen);
     let may_run = |writer: Incarnation| writer == me || roster.may_run.contains(&writer);
     let is_final = |it: &&StoredShard<'_>| {
-        // The shards that a process writes in proposals have its id with all bits inverted.
+        // A process has separate shards for the transactions that it runs itself but has the leader
+        // commit (*proposals*). These shards have its id with all bits inverted.
         let writer = CounterShard::writer(it.subkey.name);
         let has_ended = is_frozen(it) || !may_run(writer) && !may_run(Incarnation(!writer.0));
-        // If the cluster was larger when the shard was written, a forgotten node may have the shard
-        // too. Stability does not wait for that node, so the shard must stay as it is.
+        // If the cluster was larger when the shard was written, a node that has since been removed
+        // from the cluster may have the shard too. Stability does not wait for that node, so the
+        // shard must stay as it is.
         let is_accounted = it.shard.cluster_size() <= roster.accounted;
-        // The pass has waited only for the writes in this node's version vector. That does not
-        // cover a shard which arrived after a gap in its origin's sequence numbers, and an absent
-        // node may have deleted such a shard.
+        // Before it began, this scan has waited until the writes in this node's version vector were
+        // stable. A shard that arrived after a gap, such as A.9 without A.8, is not among those
+        // writes. An unreachable node may have deleted such a shard, so leave it alone.
         let is_seen = cluster.covers(&cluster.seen, &it.subkey.to_bytes());
         has_ended && is_accounted && is_seen && it.entry.is_visible(now)
     };
     let ended: Vec<&StoredShard<'_>> = shards.iter().filter(is_final).collect();
     let has_several = ended.len() > 1;
-    // A single shard cannot be combined with anything. Freeze it only in a large collection: a
-    // range tombstone can delete a frozen shard, whereas an unfrozen one would need a write of its
-    // own, a reset.
+    // A single shard cannot be combined with anything. Mark it as final (*freeze* it) only in a
+    // large collection, to make deleting that collection cheap. A range tombstone can delete a
+    // frozen shard, whereas any other shard needs a write of its own that cancels its increments.
     if !has_several && found.count() <= max_single_deletes {
         return Ok(false);
     }
-    // Freeze a shard again if it is frozen but has siblings, because that write replaces the
-    // siblings. Otherwise another node could replace them by a merged value. Compaction would not
-    // have seen that value, so its delete of the shard would leave the value behind.
+    // If a shard is already marked as final (*frozen*) but has siblings, write the mark again,
+    // because that write replaces the siblings. Otherwise another node could replace them by a
+    // merged value. Compaction would not have seen that value, so its delete of the shard would
+    // leave the value behind.
     let is_open =
         |it: &&&StoredShard<'_>| !is_frozen(it) || cluster.has_siblings(&it.subkey.to_bytes());
     for it in ended.iter().filter(is_open) {
@@ -192,8 +196,9 @@ fn freeze_or_compact(
     compact(transaction, &shards, &ended).map(|()| false)
 }
 
-/// Compacts the shards `ended` into one of them. `all` lists every shard of the same counter, hash
-/// field or score. Does nothing if readers would see a different value.
+/// Adds the totals of the shards `ended`, whose processes have ended, to one of them, and deletes
+/// the others. `all` lists every shard of the same counter, hash field or score. Does nothing if
+/// readers would see a different value.
 fn compact(
     transaction: &mut Transaction<'_>,
     all: &[StoredShard<'_>],

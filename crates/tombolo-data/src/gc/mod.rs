@@ -65,8 +65,8 @@ use std::mem;
 use std::sync::Arc;
 use tombolo_core::{Dot, Entry, Incarnation, Millis, Store, Table, TableLimits, VersionVector};
 
-/// The maximum number of expired keys that one round visits. Each round also scans this many
-/// collections.
+/// The maximum number of expired keys that one round of garbage collection, which runs about once a
+/// second, visits. Each round also scans this many collections.
 const KEYS_PER_ROUND: usize = 4_096;
 
 /// If a round has changed this many keys, the next round begins without waiting for its interval.
@@ -84,8 +84,9 @@ const MAX_NOTED_KEYS: usize = 100_000;
 /// the record's share of the collection's index.
 const GARBAGE_OVERHEAD: usize = 400;
 
-/// While a node is down, no writes become stable, so most garbage must go on waiting. A round of
-/// garbage collection then checks only about this many of the waiting keys.
+/// While a node is down, no writes become stable, so the garbage that is kept until it is stable
+/// mostly cannot be freed. A round of garbage collection then checks only about this many of the
+/// keys with such garbage.
 const MAX_REVISITED_KEYS: usize = 256;
 
 /// The result of one step of [`Writer::collect_garbage`](crate::Writer::collect_garbage).
@@ -101,18 +102,20 @@ pub struct GcProgress {
     pub conflicts: Vec<Box<[u8]>>,
 }
 
-/// The elements that a step deleted because they lost a type conflict, each with its record key.
+/// The elements that a step of garbage collection has deleted because a concurrent write gave their
+/// key another type, each with its record key.
 pub(crate) type LosingElements = Vec<(Vec<u8>, Entry)>;
 
 /// The state of one table's garbage collection on this node.
 #[derive(Default)]
 pub(crate) struct GarbageCollector {
-    /// The keys that the present round has yet to visit.
+    /// The keys that the present *round*, one run of garbage collection, has yet to visit.
     keys: BTreeSet<Box<[u8]>>,
-    /// Number of visits of the present round that have changed their key.
+    /// How often the present round of garbage collection has changed a key that it visited.
     changed: usize,
     last_round: Millis,
-    /// The cursor at which the next round continues the scan of all collections.
+    /// Each round of garbage collection scans only some of the collections. This is the cursor at
+    /// which the next round continues.
     cursor: u64,
     /// The keys in which this node's own writes have left garbage.
     noted: NotedKeys,
@@ -149,8 +152,9 @@ impl GarbageCollector {
         self.noted.bytes + self.racing.resets.bytes + self.racing.ttl_records.bytes
     }
 
-    /// Returns the number of keys that were postponed to the next round, because a write that their
-    /// garbage must hide is still in transit.
+    /// Returns the number of keys whose garbage was postponed to the next round of garbage
+    /// collection. That garbage cancels or expires a write that is still in transit, and the write
+    /// would be visible without it.
     pub(crate) fn postponed_keys(&self) -> usize {
         self.racing.resets.keys.len() + self.racing.ttl_records.keys.len()
     }
@@ -238,9 +242,9 @@ impl GarbageCollector {
             let waiting = self.waiting.keys().filter(|key| !is_protected(key));
             self.keys.extend(waiting.take(limit).map(Box::from));
         }
-        // Evicting a counter cancels its shards by writing resets, which are larger than the shards
-        // that they replace. If all these resets stayed until the next round, evictions would fill
-        // the memory, and cause more evictions.
+        // Evicting a counter does not delete its shards, but overwrites each with a larger record,
+        // a *reset*, that cancels its increments. If all these resets stayed until the next round
+        // of garbage collection, evictions would fill the memory, and cause more evictions.
         let are_many = self.noted.bytes > limits.waiting_bytes || self.noted.is_full();
         if !self.has_work() && are_many {
             self.keys.extend(self.noted.take(is_protected));
@@ -377,10 +381,11 @@ pub(crate) struct ClusterView<'k> {
     /// record must hide. Stability does not rule that out: a peer that has A.9 but not A.8 does not
     /// report A.9.
     is_receiving: bool,
-    /// A TTL record whose dot is covered by this vector is final: no elements can still arrive for
-    /// it, neither by an op nor by a sync that restores them.
+    /// Covers the TTL records whose collections can get no more elements from other nodes: none is
+    /// still in transit as an op, and no sync will restore one that this node has reclaimed.
     final_ttl_records: VersionVector,
-    /// True if the step frees memory for a write. Nothing waits for absent nodes then.
+    /// True if the step frees memory for a write. No garbage is then kept for the nodes that are
+    /// down, cut off or lagging.
     pub(crate) is_under_pressure: bool,
     store: &'k dyn Store,
 }
@@ -389,16 +394,17 @@ impl<'k> ClusterView<'k> {
     pub(crate) fn of<S: Store>(table: &'k Table<S>, progress: &ClusterProgress) -> ClusterView<'k> {
         let seen = Arc::new(table.seen());
         let stable = table.all_stable();
-        // If all writes are stable, no concurrent write can be in transit. So they count as settled
-        // at once, without waiting for a round. That always holds in a strict table, whose core
-        // tracks no other nodes.
+        // A write is *settled* once every node has it, and all writes that are concurrent with it.
+        // If all writes are stable, no concurrent write can be in transit. So they are settled at
+        // once, without waiting for the next round of garbage collection. That always holds in a
+        // strict table, whose core tracks no other nodes.
         let settled = if stable.includes(&seen) { &stable } else { &progress.settled }.clone();
         let limits = table.limits();
         let absence = progress.absence.clone();
-        // Suppose that this node has reclaimed expired elements, but a peer has kept them because
-        // it has a later TTL. That peer offers a sync to give them back, before it reports any
-        // further writes. So if no such sync is offered or running, no elements will come back for
-        // the TTL records that the peers have reported.
+        // Find the TTL records for which no reclaimed elements can come back. Suppose that this
+        // node has reclaimed expired elements, but a peer has kept them because it has a later TTL.
+        // That peer offers a sync to give them back, before it reports any further writes. So if no
+        // such sync is offered or running, the TTL records that the peers have reported are safe.
         let mut final_ttl_records =
             if table.may_restore() { VersionVector::default() } else { progress.confirmed.clone() };
         final_ttl_records.raise(table.me(), table.last_written());
@@ -420,11 +426,14 @@ impl<'k> ClusterView<'k> {
     }
 
     /// Returns the writes that a node must have before it frees the garbage that this step frees.
-    /// `None` if no node is absent, because the step has then waited for all nodes.
+    /// `None` if no node is down, cut off or lagging, because the step has then waited for all
+    /// nodes.
     ///
-    /// For example, node A has confirmed nothing for a minute, so node B no longer keeps a reset
-    /// for A. But A may still get B's ops, and lack increments that the reset cancels. So B's op
-    /// depends on the returned writes. The recipients have them already, and never wait.
+    /// For example, node B has deleted a counter by a *reset*, a record that cancels the
+    /// increments. Node A has lagged for a minute, so B frees the reset without waiting for A. But
+    /// A may still get B's ops, and lack some of the cancelled increments, which would count when
+    /// they arrive. So B's op names the returned writes as its dependencies. The nodes that keep
+    /// applying B's ops have these writes already, and never wait.
     pub(crate) fn dependencies(&self) -> Option<VersionVector> {
         let writes = self.delivered.as_ref().map_or(&*self.seen, |it| &it.writes);
         self.absence.is_some().then(|| writes.clone())
@@ -522,16 +531,19 @@ impl NotedKeys {
     }
 }
 
-/// The keys whose garbage would be freed early to save memory, but must stay for one more round. A
-/// write that the garbage must hide is still in transit between connected nodes, and would become
-/// visible otherwise ([`KeyVisit::is_racing`]). Such a key is called *racing*.
+/// The keys whose garbage would be freed early to save memory, but must stay for one more round of
+/// garbage collection. The garbage cancels or expires a write that is still in transit between
+/// connected nodes, such as an increment of a deleted counter. Without the garbage, that write
+/// would become visible ([`KeyVisit::is_racing`]). Such a key is called *racing*.
 #[derive(Default)]
 struct RacingKeys {
-    /// The keys in which the reset of a counter shard must stay, to cancel an increment that is in
-    /// transit. If their bytes exceed [`TableLimits::waiting_bytes`], resets that evictions have
-    /// written are freed without waiting.
+    /// The keys of deleted counters for which an increment is still in transit. Their *resets*, the
+    /// records that cancel the increments, must stay meanwhile. If their bytes exceed
+    /// [`TableLimits::waiting_bytes`], resets that evictions have written are freed without
+    /// waiting.
     resets: NotedKeys,
-    /// The keys of which only the TTL record waits.
+    /// The keys in which only the TTL record must stay, to expire an element that is still in
+    /// transit.
     ttl_records: NotedKeys,
     /// Lets a write that needs memory skip expired keys that cannot be freed yet. In the order of
     /// deadlines, all expired keys up to this one are in `resets` or `ttl_records`. There can be
@@ -595,22 +607,23 @@ struct WaitingKeys {
     /// The next round compares them to see whether anything more has become stable.
     stable: Option<VersionVector>,
     rounds: usize,
-    /// A key whose garbage did not fit the budget, and is being freed in several steps. The
-    /// remaining garbage must be freed too, even once it is small enough to fit.
+    /// A key whose garbage was too large to be kept until it is stable
+    /// ([`TableLimits::waiting_bytes`]), and is being freed in several steps. The remaining garbage
+    /// must be freed too, even once it is small enough to keep.
     too_large: Option<Box<[u8]>>,
     /// The number of records that were freed under memory pressure, although the merge with an
     /// unreachable node may need them.
     freed_early: u64,
 }
 
-/// The state of one key in [`WaitingKeys`].
+/// The state of one key whose garbage is kept until every node has it: see [`WaitingKeys`].
 struct KeyWait {
     bytes: usize,
     /// The key's TTL record, if that was the only garbage left.
     bare: Option<TtlRecord>,
-    /// This node's version vector at the visit that first found only the TTL record left. The
-    /// vector covers the deletes of the elements. The TTL record may be freed once these writes are
-    /// stable.
+    /// This node's version vector when garbage collection first found only the key's TTL record
+    /// left. The vector covers the deletes of the elements. The TTL record may be freed once these
+    /// writes are stable.
     since: Arc<VersionVector>,
 }
 
@@ -623,7 +636,8 @@ impl WaitingKeys {
         self.keys.keys().map(|key| &key[..])
     }
 
-    /// Returns the waiting keys that the next round checks again. That is normally all of them.
+    /// Returns the keys for which the next round of garbage collection checks whether their garbage
+    /// has become stable. That is normally all of them.
     ///
     /// `stable` is `Some` while a node is down, cut off or lagging, and then has the stable writes.
     /// If they are the same as in the last round, a check seldom frees anything. So each round then
@@ -634,8 +648,9 @@ impl WaitingKeys {
         self.stable = stable;
         self.rounds += 1;
         let all = self.keys.iter().zip(self.rounds..);
-        // A key that began to wait while all nodes kept up was counted as 0 bytes, because no
-        // memory limit applied then. Visit that key at once, so that its real size is counted.
+        // If a key's garbage began to wait for stability while all nodes kept up, it was counted as
+        // 0 bytes, because no memory limit applied then. Visit that key at once, so that its real
+        // size is counted.
         let due = all.filter(move |((_, wait), turn)| turn % turns == 0 || wait.bytes == 0);
         due.map(|((key, _), _)| &key[..])
     }
@@ -705,8 +720,8 @@ impl RecentEvictions {
 enum NextVisit {
     AtOnce,
     Round,
-    /// Neither the next step nor the next round needs to visit the key. It has no garbage, or it is
-    /// among the [`WaitingKeys`], or the scan of all collections will find it again.
+    /// No visit is scheduled. Either the key has no garbage, or its garbage is kept until it is
+    /// stable ([`WaitingKeys`]), or the slow scan of all collections will find the key again.
     WhenFound,
 }
 
@@ -717,9 +732,9 @@ struct KeyVisit<'v, 't, 'k> {
     cluster: &'v ClusterView<'k>,
     waiting: &'v mut WaitingKeys,
     evictions: &'v RecentEvictions,
-    /// True if the resets of counter shards that were postponed to the next round ([`RacingKeys`])
-    /// take more than [`TableLimits::waiting_bytes`]. Resets that evictions have written are then
-    /// freed without waiting.
+    /// True if too much memory, more than [`TableLimits::waiting_bytes`], is taken by *resets* that
+    /// wait for increments in transit ([`RacingKeys`]). A reset is the record by which a delete
+    /// cancels a counter shard. Resets that evictions have written are then freed without waiting.
     is_crowded: bool,
 }
 
@@ -727,15 +742,16 @@ impl KeyVisit<'_, '_, '_> {
     /// Frees some of the key's garbage, or notes that it must be kept for now. `waited` is the
     /// entry that the key had in [`WaitingKeys`], if any. Returns when to visit the key again.
     ///
-    /// Expired elements and the resets of counter shards are freed first. The TTL record is freed
-    /// last, in a later transaction, because without it the expired elements would be visible
-    /// again.
+    /// Expired elements and *resets*, the records by which a delete cancels a counter's shards, are
+    /// freed first. The TTL record is freed last, in a later transaction, because without it the
+    /// expired elements would be visible again.
     fn free(&mut self, waited: Option<KeyWait>) -> Result<NextVisit, TransactionError> {
         let KeyVisit { found, cluster, .. } = *self;
         let now = self.transaction.start.now;
         let ttl_record = found.ttl_record();
         let deadline = ttl_record.map(|it| it.deadline).filter(|at| *at <= now);
-        // Wait `max_drift` more, so that one fast clock does not expire the key for all nodes.
+        // Free nothing until the expiry is older than `max_drift`, the allowed difference between
+        // the nodes' clocks. Otherwise one fast clock could expire the key for all nodes.
         if deadline.is_some_and(|at| now < at.plus(cluster.limits.max_drift)) {
             return Ok(NextVisit::WhenFound);
         }
@@ -758,9 +774,9 @@ impl KeyVisit<'_, '_, '_> {
         // The TTL record hides the elements that were just freed, so it goes in a later
         // transaction.
         if self.transaction.written() > before {
-            // Remember a key with more garbage than may be kept waiting, so that the next steps
-            // free the rest too. Skip this under memory pressure: `bytes` is then always `None`,
-            // however small the key is.
+            // Remember a key whose garbage is too large to be kept until it is stable, so that the
+            // next steps free the rest too. Skip this under memory pressure: `bytes` is then always
+            // `None`, however small the key is.
             if bytes.is_none() && !cluster.is_under_pressure && are_many() {
                 self.waiting.too_large = Some(found.key().into());
             }
@@ -771,8 +787,9 @@ impl KeyVisit<'_, '_, '_> {
         let is_consistent = !self.transaction.records.is_catching_up();
         let bare = ttl_record.filter(|_| is_consistent && is_leaving && has_no_garbage);
         let waited = waited.filter(|wait| bare.is_some() && wait.bare == bare);
-        // The deletes of the elements have left no dot that could be checked for stability. So wait
-        // for all writes that this node had when it first found the key empty.
+        // The TTL record of an empty collection may be freed once the deletes of the elements are
+        // stable. But these deletes have left no dot that could be checked. So wait instead for all
+        // writes that this node had when it first found the key empty.
         let since = waited.map_or_else(|| Arc::clone(&cluster.seen), |wait| wait.since);
         let name = record.to_bytes();
         let is_stable = cluster.is_stable(&name);
@@ -804,16 +821,17 @@ impl KeyVisit<'_, '_, '_> {
         Ok(NextVisit::WhenFound)
     }
 
-    /// Frees expired elements and the resets of counter shards, except those that other nodes may
-    /// still need. Starts at the garbage record with the index `rank`. `fits` is true if there is
-    /// enough memory to keep the key's garbage waiting. Returns true if the key had no such
-    /// records.
+    /// Frees expired elements and *resets*, the records by which a delete cancels a counter's
+    /// shards, except those that other nodes may still need. Starts at the garbage record with the
+    /// index `rank`. `fits` is true if there is enough memory to keep the key's garbage until it is
+    /// stable. Returns true if the key had no such records.
     fn free_elements(&mut self, rank: usize, fits: bool) -> Result<bool, TransactionError> {
         let KeyVisit { found, cluster, .. } = *self;
         let now = self.transaction.start.now;
         let ttl_record = found.ttl_record().unwrap_or_default();
-        // If the deadline has not passed, the hidden elements belong to an earlier collection under
-        // the same key. They can never come back, so they need not wait.
+        // If the collection's TTL has not run out, its invisible elements belong to an earlier
+        // collection under the same key, which has expired. They can never come back, so they need
+        // not be kept for other nodes.
         let has_expired = ttl_record.deadline <= now;
         let is_known = has_expired && self.is_known();
         let mut has_no_garbage = true;
@@ -850,8 +868,9 @@ impl KeyVisit<'_, '_, '_> {
         Ok(has_no_garbage)
     }
 
-    /// Returns true if `record`, a TTL record or the reset of a counter shard, can be freed without
-    /// making anything visible that it hides.
+    /// Returns true if `record` can be freed without making any write visible again. The record is
+    /// a TTL record, which hides expired elements, or a *reset*, which hides the increments of a
+    /// deleted counter.
     ///
     /// Stability alone is not quite enough. Node B may have the record, but not yet the writes of
     /// node C that the record hides. Those writes would be visible when they arrive on B. So if
@@ -908,9 +927,10 @@ impl KeyVisit<'_, '_, '_> {
         self.cluster.delivered.as_ref().is_some_and(|delivered| delivered.time < cutoff)
     }
 
-    /// Returns true if a garbage record that cannot be freed safely yet is kept. It is kept if
-    /// there is memory for it (`fits`), or if an unreachable node needs it (`is_needed`). Under
-    /// memory pressure a needed record is freed anyway, and counted in `freed_early`.
+    /// Decides about a garbage record that cannot be freed safely yet. Returns true to keep the
+    /// record, and false to free it anyway. It is kept if there is memory for it (`fits`), or if an
+    /// unreachable node needs it (`is_needed`). Under memory pressure even a needed record is
+    /// freed, and counted in `freed_early`.
     fn waits(&mut self, is_needed: bool, fits: bool) -> bool {
         let is_freed_early = is_needed && self.cluster.is_under_pressure;
         self.waiting.freed_early += u64::from(is_freed_early);
@@ -946,7 +966,8 @@ fn sole_floor(ttl_record: TtlRecord, now: Millis) -> Option<Millis> {
 /// Returns true if the process that increments `shard` is unreachable, and so may still be
 /// incrementing it on another side of a partition.
 fn is_written_elsewhere(shard: Subkey<'_>, cluster: &ClusterView<'_>) -> bool {
-    // The shards that a process writes in proposals have its id with all bits inverted.
+    // A process has separate shards for the transactions that it runs itself but has the leader
+    // commit (*proposals*). These shards have its id with all bits inverted.
     let writer = CounterShard::writer(shard.name);
     let ids = [writer, Incarnation(!writer.0)];
     cluster.absence.as_ref().is_some_and(|it| !ids.iter().any(|id| it.present.contains(id)))

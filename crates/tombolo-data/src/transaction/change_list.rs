@@ -43,8 +43,8 @@ use tombolo_core::{
 /// Memory in bytes that a change takes beside its key and value.
 pub(crate) const CHANGE_OVERHEAD: usize = 128;
 
-/// A change list is not compacted for its size until it has grown by this many bytes since the
-/// innermost savepoint.
+/// A change list drops overwritten changes to save memory, but only once it has grown by this many
+/// bytes since the innermost savepoint, the state to which a rollback returns.
 const MIN_COMPACTED_BYTES: usize = 64 << 10;
 
 /// Number of changes for which a list keeps its memory after a transaction.
@@ -55,12 +55,14 @@ const STAGED: Incarnation = Incarnation(0);
 
 const UNINDEXED: &str = "the run is indexed before its changes are read";
 
-/// The fewest elements for which [`PutRun::build_pages`] builds pages. A collection of that size
-/// never fits into the store's format for small collections.
+/// The fewest new elements that [`PutRun::build_pages`] packs into the store's blocks (*pages*)
+/// before the commit. A collection of that size never fits into the store's format for small
+/// collections.
 const MIN_PAGED_ELEMENTS: usize = 2_048;
 
-/// The longest value that a [`PutRun`] buffers, in bytes. A buffered value may be copied a second
-/// time when it is indexed. For a longer value, that copy costs more than the buffering saves.
+/// The longest value that a [`PutRun`], the plain buffer for consecutive puts, accepts, in bytes. A
+/// buffered value may be copied a second time when it is moved to the change list proper. For a
+/// longer value, that copy costs more than the buffering saves.
 const MAX_VALUE_BYTES: usize = 16 << 10;
 
 /// The buffer capacity that a [`PutRun`] keeps for reuse, in bytes.
@@ -75,8 +77,8 @@ pub(crate) enum ChangeKind {
     /// Removes the value. If the change has an expiry, the record is only *reclaimed*: it is freed
     /// as having expired at that time, and a node with a later TTL may restore it.
     Delete,
-    /// In a bag table, several owners can each have a copy of the same value. This removes only the
-    /// copy of the given owner.
+    /// Removes only the given owner's copy of a value. This is for a *bag*, a table with several
+    /// values for each key, in which several owners can each have a copy of the same value.
     RemoveOwnerCopy(Incarnation),
     /// Writes a new value, with its owner. `None` means that the owner is the process that has
     /// requested the write.
@@ -128,9 +130,9 @@ impl ChangeKind {
             }
             ChangeKind::UpdateTtl(_, original) => {
                 // By default, the core applies a TTL update to the record's newest sibling. But in
-                // a counter shard, the newest sibling may be a reset (which cancels increments)
-                // that was written after the key had expired. So name the original write
-                // explicitly.
+                // a counter shard, the newest sibling may be a *reset*, the version by which a
+                // delete cancels increments, and may have been written after the key had expired.
+                // So name the write to update explicitly.
                 let is_given = role.is_some_and(RecordRole::is_shard) && !self.updates_staged_put();
                 let owner = self.owner().unwrap_or(requester);
                 Change::UpdateTtl { value, expires, owner, original: is_given.then_some(original) }
@@ -144,7 +146,9 @@ pub(crate) struct StagedChange {
     pub(crate) kind: ChangeKind,
     pub(crate) value: Vec<u8>,
     pub(crate) expires: Option<Millis>,
-    /// Number of changes that the transaction had made before, including those that were dropped.
+    /// Number of changes that the transaction had made before, including those that were dropped
+    /// because later ones overwrote them. Unlike the change's index, this *serial number* never
+    /// changes.
     serial: u64,
     /// The index of the record in [`ChangeList::records`].
     record: u32,
@@ -162,8 +166,8 @@ impl StagedChange {
 }
 
 /// The undo record of [`ChangeList::patch`], which edits a staged string in place. It saves the
-/// overwritten bytes if the string was put before the savepoint, so that a rollback can restore
-/// them.
+/// overwritten bytes if the string was put before the point to which a rollback returns (the
+/// savepoint), so that a rollback can restore them.
 struct Patch {
     /// The index of the change.
     change: usize,
@@ -182,9 +186,11 @@ pub(crate) struct ListSavepoint {
     patches: usize,
     bytes: usize,
     serial: u64,
-    /// Size of the changes after this savepoint when they were last compacted, in bytes.
+    /// The bytes that the changes after this savepoint took when overwritten changes were last
+    /// dropped from the list.
     compacted_size: usize,
-    /// The value of [`ChangeList::visited`] when the list was last compacted.
+    /// The value of [`ChangeList::visited`] when overwritten changes were last dropped from the
+    /// list.
     compacted_visits: usize,
 }
 
@@ -204,7 +210,9 @@ pub(crate) struct ChangeList {
     /// The keys of the changed collections, each with the index of its last change.
     collections: KeyMap<Option<u32>>,
     patches: Vec<Patch>,
-    /// The savepoint of the innermost [attempt](crate::Transaction::attempt).
+    /// The state to which a rollback returns: the beginning of the innermost
+    /// [attempt](crate::Transaction::attempt), a part of the transaction that can be undone by
+    /// itself.
     savepoint: ListSavepoint,
     /// Number of changes that must stay as they are: see [`ChangeList::mark_final`].
     final_changes: usize,
@@ -213,7 +221,7 @@ pub(crate) struct ChangeList {
     bytes: usize,
     next_serial: u64,
     /// Number of changes that [`ChangeList::of_record`] has returned. If reads walk over many
-    /// changes, the list is compacted.
+    /// changes, the list drops those that later changes have overwritten.
     visited: Cell<usize>,
     /// The HLC timestamp that the first change would get.
     first_timestamp: Timestamp,
@@ -255,12 +263,14 @@ impl ChangeList {
         self.bytes + self.run.bytes() + CHANGE_OVERHEAD * self.run.len()
     }
 
-    /// Returns a number that is greater than the serial numbers of all changes so far.
+    /// Returns the number that marks the present end of the list. Changes are numbered in the order
+    /// in which they are made (their *serial numbers*), and all changes so far have lower numbers.
     pub(crate) fn next_serial(&self) -> u64 {
         self.next_serial
     }
 
-    /// Returns the serial number of the first change after the savepoint.
+    /// Returns the serial number, its position among all changes ever made, of the first change
+    /// that a rollback would undo.
     pub(crate) fn savepoint_serial(&self) -> u64 {
         self.savepoint.serial
     }
@@ -394,7 +404,8 @@ impl ChangeList {
     }
 
     /// Moves the puts that are buffered in `run` to the indexed changes, where reads find them.
-    /// Drops any pages that were built from these puts.
+    /// Discards the result of [`PutRun::build_pages`], if these puts were already packed for the
+    /// store.
     #[inline]
     pub(crate) fn index_run(&mut self) {
         if !self.run.is_empty() {
@@ -506,7 +517,8 @@ impl ChangeList {
         }
     }
 
-    /// Drops each change after the savepoint that a later one supersedes.
+    /// Drops each change that a later change of the same record makes needless, for example the
+    /// first of two puts. Changes before the savepoint stay, because a rollback returns to them.
     pub(crate) fn compact(&mut self) {
         let first = self.savepoint.changes.max(self.final_changes);
         if self.changes[first..].iter().any(|change| change.previous_from(first).is_some()) {
@@ -572,11 +584,12 @@ impl ChangeList {
                 owner == earlier_owner
             }
             (kind, _) if kind == earlier.kind => true,
-            // In a bag with one copy for each owner, a put leaves the copies of other owners in
-            // place. So the earlier change may still matter.
+            // In a bag, where a key has several values, each owner may have its own copy of a
+            // value. A put then leaves the copies of other owners in place, so the earlier change
+            // may still matter.
             (ChangeKind::Put(_), _) if self.keeps_copies => false,
-            // If a stream's deadline passes before the commit, the commit writes only the stream's
-            // deletes (see `LateKeys`). So the earlier delete may still be needed.
+            // If a stream expires before the commit, the commit skips the stream's puts, and writes
+            // only its deletes (see `LateKeys`). So the earlier delete may still be needed.
             (ChangeKind::Put(_), ChangeKind::Delete) => {
                 self.role_of(later) != Some(RecordRole::Element(CollectionType::Stream))
             }
@@ -585,13 +598,16 @@ impl ChangeList {
     }
 
     /// Notes that the changes so far are never rolled back or altered, because they are in a Raft
-    /// entry already, or belong to an earlier part of a [`SharedCall`](crate::SharedCall).
+    /// entry already, or belong to an earlier caller in a [`SharedCall`](crate::SharedCall), a
+    /// request that combines the operations of several callers.
     pub(crate) fn mark_final(&mut self) {
         self.index_run();
         self.final_changes = self.changes.len();
     }
 
-    /// Sets a savepoint, and returns the previous one for [`ChangeList::end_attempt`].
+    /// Begins an *attempt*, a part of the transaction that can be undone by itself: a rollback now
+    /// returns to the present state. Returns the previous savepoint, for
+    /// [`ChangeList::end_attempt`].
     #[inline]
     pub(crate) fn begin_attempt(&mut self) -> ListSavepoint {
         self.index_run();
@@ -608,8 +624,9 @@ impl ChangeList {
         std::mem::replace(&mut self.savepoint, savepoint)
     }
 
-    /// Ends the innermost attempt: makes `outer` the savepoint again. Drops the undo records
-    /// (`patches`) that a rollback to `outer` does not need.
+    /// Ends the part of the transaction that [`ChangeList::begin_attempt`] began, so that a
+    /// rollback returns to `outer` again. Drops the undo records (`patches`) that such a rollback
+    /// does not need.
     #[inline]
     pub(crate) fn end_attempt(&mut self, outer: ListSavepoint) {
         let is_needless = |patch: &mut Patch| patch.change >= outer.changes;
@@ -705,8 +722,8 @@ struct RunPut {
     end: usize,
 }
 
-/// Pages in the store's format, built from some consecutive puts of a [`PutRun`]. The commit can
-/// insert them into the table as they are.
+/// The blocks in which the store keeps a collection (*pages*), built from some consecutive puts of
+/// a [`PutRun`] before the table is locked. The commit can insert them into the table as they are.
 pub(crate) struct RunPages {
     /// The indexes of those puts in the run.
     pub(crate) puts: Range<usize>,
@@ -859,7 +876,8 @@ impl PutRun {
     }
 }
 
-/// One change as a proposal or a Raft entry carries it to other nodes.
+/// One change of a record, in the form in which it is sent to another node: by a follower that asks
+/// the leader to commit its transaction, or in a Raft entry.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct EncodedChange<'a> {
     #[serde(with = "crate::encoding::bytes")]

@@ -74,8 +74,8 @@ use tombolo_core::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// The work that a scan is charged for one call of the table's conflict function, in the units of
-/// the [`Meter`].
+/// The work that a scan is charged for one call of the application's function that merges siblings,
+/// in the units of the [`Meter`], which limits a transaction's work.
 ///
 /// A scan over many conflicts may exceed the limit of a short transaction, and then runs again as a
 /// long one. The limit of a long transaction grows by more than this amount for each key, so the
@@ -99,7 +99,9 @@ const ANNOUNCEMENT_PIECE_BYTES: usize = 64 << 10;
 pub struct Transaction<'a> {
     pub(crate) records: &'a dyn Records,
     pub(crate) start: TransactionContext,
-    /// The fingerprints of the reads so far. `None` unless the transaction is optimistic.
+    /// A hash of each value that was read so far, by which the commit detects that the value has
+    /// changed. `None` unless the transaction runs without the table's lock
+    /// ([`Transaction::optimistic`]).
     pub(crate) reads: Option<ReadSet>,
     /// The table's change counter ([`Records::version`]), as long as it was the same at every read.
     /// `None` once the table has changed between two reads.
@@ -160,9 +162,11 @@ pub struct TransactionContext {
     pub(crate) leader: Incarnation,
     /// True if the transaction will be sent to `leader`, which commits it.
     pub(crate) is_proposal: bool,
-    /// True if reads may call the table's conflict function.
+    /// True if reads may call the table's *conflict function*, the application's code that merges
+    /// siblings.
     pub(crate) may_call_function: bool,
-    /// The number of nodes in the cluster. New counter shards store it.
+    /// The number of nodes in the cluster. New counter shards store it, so that garbage collection
+    /// can tell that a node which may have the shard has since been removed from the cluster.
     pub(crate) cluster_size: u16,
     /// True if no other node can be acting as a leader, as far as this node knows: every node is
     /// reachable, and there is no other site.
@@ -241,8 +245,8 @@ impl TransactionContext {
         TransactionContext { may_call_function, ..self }
     }
 
-    /// Returns the process that commits the transaction: the leader for a proposal, or else
-    /// `writer`.
+    /// Returns the process that commits the transaction: the leader if the transaction runs here
+    /// and is then sent to it (a *proposal*), or else `writer`.
     pub(crate) fn committer(&self) -> Incarnation {
         if self.is_proposal { self.leader } else { self.writer }
     }
@@ -273,8 +277,9 @@ impl ReadWriteSet {
     }
 }
 
-/// A transaction's snapshot of the index of a bag table, and what the snapshot still lacks of the
-/// transaction's own writes. `types/bag.rs` brings the snapshot up to date before each read.
+/// For a *bag*, a table with several values under each key: the transaction's snapshot of the
+/// store's index of all values, and the transaction's own writes that the snapshot still lacks.
+/// `types/bag.rs` brings the snapshot up to date before each read.
 pub(crate) struct TransactionBag {
     pub(crate) snapshot: Box<dyn BagSnapshot>,
     /// The records that the transaction has written, and that `snapshot` does not reflect yet.
@@ -294,8 +299,9 @@ impl<'a> Transaction<'a> {
         transaction.reads = Some(ReadSet::default());
         transaction.version = records.version();
         // Let the change list collect consecutive puts in a plain buffer (`PutRun`), but only if
-        // this node commits the transaction. A proposal or a strict table encodes its changes for
-        // other nodes, and the encoder would miss the puts in that buffer.
+        // this node commits the transaction. The changes are encoded for other nodes if the leader
+        // commits them (a proposal) or the table is strict, and the encoder would miss the puts in
+        // that buffer.
         let commits_here = !start.is_proposal && !start.rules.is_strict;
         if let Some(staged) = transaction.staged.as_mut().filter(|_| commits_here) {
             staged.changes.collect_runs();
@@ -363,9 +369,9 @@ impl<'a> Transaction<'a> {
     /// Prepares the transaction for the next request. In a strict table, all requests of one Raft
     /// entry run in the same transaction.
     ///
-    /// Restores the context `start`, which the last request may have changed. Only the unique
-    /// numbers and the random numbers continue where they were. The changes so far stay, and can no
-    /// longer be rolled back or altered.
+    /// Restores the context `start`, which the last request may have changed. Only the random
+    /// numbers, and the counter that makes new names unique, continue where they were. The changes
+    /// so far stay, and can no longer be rolled back or altered.
     pub(crate) fn restart(&mut self, start: TransactionContext) {
         self.start =
             TransactionContext { unique: self.start.unique, seed: self.start.seed, ..start };
@@ -432,8 +438,8 @@ impl<'a> Transaction<'a> {
     fn leave_direct(&mut self) -> bool {
         let spent = self.meter.as_ref().map_or(0, Meter::spent);
         let Some(staged) = self.direct.as_mut().and_then(|direct| direct.leave(spent)) else {
-            // A Lua script can catch the errors of its writes, but it cannot continue once the
-            // meter has halted.
+            // Use up the transaction's allowance of work. A Lua script can catch the errors of its
+            // writes, but it cannot continue without any allowance.
             self.meter.iter().for_each(Meter::exhaust);
             return false;
         };
@@ -488,9 +494,11 @@ impl<'a> Transaction<'a> {
     pub fn roll_back(&mut self) {
         self.direct.iter_mut().for_each(Direct::roll_back);
         if self.staged.as_deref_mut().is_some_and(Staged::roll_back) {
-            // The rollback has dropped the clones of collections that contained the undone writes,
-            // and the snapshot of a bag's index is dropped here. The next read must build them
-            // again from the remaining changes, so charge for that work.
+            // The transaction reads its own writes from private copies of collections, and in a
+            // table with several values for each key, from a snapshot of the index. The rollback
+            // has dropped the copies that contained the undone writes, and the snapshot is dropped
+            // here. The next read must build them again from the remaining changes, so charge for
+            // that work.
             self.bag = None;
             let _ = self.charge(WRITE * self.written() as u64, 0);
         }
@@ -584,9 +592,9 @@ impl<'a> Transaction<'a> {
         self.meter.as_ref()
     }
 
-    /// Gives the meter its unused work back before a direct transaction is run again as a staged
-    /// one. [`Transaction::stage`] has stopped the first run by using up the meter, and the second
-    /// run would otherwise halt at once.
+    /// Restores the transaction's unused allowance of work before a direct transaction is run again
+    /// as a staged one. [`Transaction::stage`] has stopped the first run by using up the entire
+    /// allowance, so the second run would otherwise halt at once.
     #[inline]
     pub(crate) fn rewind_meter(&self) {
         if let Some(spent) = self.direct.as_ref().and_then(Direct::work_before_restart) {
@@ -594,8 +602,9 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Charges `units` of work that allocates or copies `bytes` bytes. The transaction charges its
-    /// own operations; this is for the work that a caller does with their results.
+    /// Counts `units` of work, which allocates or copies `bytes` bytes, towards the transaction's
+    /// limit (see [`Meter`]). The transaction charges its own operations; this is for the work that
+    /// a caller does with their results.
     ///
     /// # Errors
     ///
@@ -609,8 +618,9 @@ impl<'a> Transaction<'a> {
     /// Charges the lookup of `key`.
     #[inline]
     pub(crate) fn charge_lookup(&mut self, key: &[u8]) -> Result<(), TransactionError> {
-        // Only a long transaction has a proportional allowance. It must be staged, because a direct
-        // transaction blocks the readers of its keys until it commits.
+        // A limit on work that grows with the keys that are read marks a long transaction, such as
+        // a script. That must be staged, because a direct transaction blocks the readers of its
+        // keys until it commits.
         if self.meter.as_ref().is_some_and(Meter::is_proportional) && !self.stage() {
             return Err(TransactionError::Halted);
         }
@@ -857,7 +867,8 @@ impl<'a> Transaction<'a> {
         result.expect("the first call of `show` sets the result")
     }
 
-    /// Returns true if the transaction is staged, and has a clone of `key` or has changed it.
+    /// Returns true if the transaction is staged, and has made a private copy of the collection
+    /// under `key` or has changed that collection.
     #[inline]
     fn is_open(&self, key: &[u8]) -> bool {
         self.staged.as_ref().is_some_and(|staged| staged.is_open(key))
@@ -984,8 +995,9 @@ impl<'a> Transaction<'a> {
         })
     }
 
-    /// Checks and charges the write of a record with `size` bytes. Returns its expiry, which is
-    /// `expires` unless the table's time to live applies.
+    /// Checks that a record of `size` bytes is not too large, and counts its write towards the
+    /// limit on work. Returns the record's expiry, which is `expires` unless the table's TTL
+    /// setting applies.
     #[inline]
     fn prepare_write(
         &self,
@@ -1096,7 +1108,8 @@ impl<'a> Transaction<'a> {
 
     // ---- Keys in conflict ----
 
-    /// Returns true if the transaction may call the table's conflict function.
+    /// Returns true if the transaction may call the table's *conflict function*, the application's
+    /// code that merges siblings.
     #[inline]
     pub fn may_call_function(&self) -> bool {
         self.start.may_call_function
@@ -1184,7 +1197,8 @@ impl<'a> Transaction<'a> {
         self.decide_conflict(record, siblings)
     }
 
-    /// Does [`Transaction::read_conflict`] for a caller that has noted the read.
+    /// Returns the value that a reader gets among the siblings of `record`, like
+    /// [`Transaction::read_conflict`], for a caller that has already noted the read for validation.
     fn decide_conflict(&mut self, record: &[u8], mut siblings: Vec<Entry>) -> Option<Entry> {
         if self.may_call_function()
             && let Ok(decided) = self.records.decide(record, &siblings)
@@ -1298,9 +1312,10 @@ impl<'a> Transaction<'a> {
             .any(|is_protected| is_protected(record))
     }
 
-    /// Checks a write of a clean-up against the records that it must not harm: see
-    /// [`Transaction::protect`]. Returns true if the write may be made, and false for a removal
-    /// that must be skipped silently. Fails if the write would change a protected value.
+    /// A transaction that cleans up after a node that went down must not harm that node's newer
+    /// records. This checks one write against them: see [`Transaction::protect`]. Returns true if
+    /// the write may be made, and false for a removal that must be skipped silently. Fails if the
+    /// write would change a protected value.
     #[cold]
     pub(crate) fn may_write(
         &mut self,
@@ -1310,7 +1325,8 @@ impl<'a> Transaction<'a> {
     ) -> Result<bool, TransactionError> {
         let subkey = Subkey::parse(record).filter(|_| self.takes_collections());
         if subkey.is_none() {
-            // Read the record, so that the commit fails if the returned node writes it meanwhile.
+            // Read the record, so that the commit fails if the node that was down has come back,
+            // and writes the record meanwhile.
             self.read_to_replace(record);
         }
         if !self.is_protected(record) {
@@ -1321,7 +1337,8 @@ impl<'a> Transaction<'a> {
             return Ok(false);
         }
         // TTL records, counter shards and stream records are updated by every writer of the key. A
-        // put of these takes nothing away from the returned node.
+        // put of these takes nothing away from the node that was down, whose newer records are
+        // protected.
         let is_shared = matches!(
             Subject::of(record).aspect,
             Aspect::Ttl | Aspect::Increments(..) | Aspect::Element(CollectionType::Stream, _)
@@ -1330,9 +1347,10 @@ impl<'a> Transaction<'a> {
         if extends { Ok(true) } else { Err(TransactionError::Protected) }
     }
 
-    /// In a clean-up ([`Transaction::protect`]), fails if the collection under `key` has a
-    /// protected record. Call this before a write that affects the entire collection: a new expiry,
-    /// or a string that replaces the collection.
+    /// In a transaction that cleans up after a node that went down ([`Transaction::protect`]),
+    /// fails if the collection under `key` has a record that the node has written since. Call this
+    /// before a write that affects the entire collection: a new expiry, or a string that replaces
+    /// the collection.
     #[inline]
     pub(crate) fn check_unprotected(&mut self, key: &[u8]) -> Result<(), TransactionError> {
         if !self.is_protecting() {
@@ -1370,7 +1388,8 @@ impl<'a> Transaction<'a> {
         self.staged.as_ref().is_some_and(|staged| staged.announced.is_some())
     }
 
-    /// Adds an announcement, if the transaction collects them. A rollback removes the announcement.
+    /// Adds a keyspace event, such as `lpush` on `key`, if the transaction collects such events
+    /// ([`Announcement`]s). A rollback removes the event.
     #[inline]
     pub fn announce(&mut self, class: u8, name: &str, key: &[u8]) {
         if self.is_announcing() {
@@ -1426,8 +1445,9 @@ fn find_stored(
     )
 }
 
-/// Notes the read of the stored collection `found`: for eviction, for validation, and in
-/// `last_collection`. Returns `found`, or `None` if the table allows no collections.
+/// Notes that the stored collection `found` was read: marks it as used, for eviction; lets the
+/// commit check that it is unchanged; and caches it in `last_collection`. Returns `found`, or
+/// `None` if the table allows no collections.
 #[inline(always)]
 fn note_found(
     (records, start): (&dyn Records, &TransactionContext),
@@ -1467,9 +1487,10 @@ pub(crate) fn low_ranked_records<'w>(
     staged.is_protected.as_ref()?;
     let yields = |record: &&[u8]| match Subject::of(record) {
         Subject { aspect: Aspect::String, .. } => true,
-        // A TTL update keeps the old value's timestamp. So there must be a stored value. And the
-        // transaction must not have raised the TTL record's `floor`, which hides all elements with
-        // earlier timestamps.
+        // A TTL update keeps the old value's timestamp, so there must be a stored value. The
+        // transaction must also not have raised the `floor` of the collection's TTL record. That is
+        // a time before which all elements are hidden, and the old timestamp could lie before the
+        // new one.
         Subject { key, aspect: Aspect::Element(of, name) } if of != CollectionType::Stream => {
             let found = records.collection(key, now).filter(|found| found.of() == Some(of));
             let ttl_record = staged.changes.last(&Subkey::ttl(key).to_bytes());
@@ -1541,7 +1562,8 @@ pub(crate) fn announcement_pieces(announced: &[u8]) -> impl Iterator<Item = &[u8
     announced.chunks(ANNOUNCEMENT_PIECE_BYTES).chain(announced.is_empty().then_some(announced))
 }
 
-/// Returns `changes`, preceded by the puts of [`Announcement::RECORD`] and followed by its delete.
+/// Wraps `changes` in the writes that carry their keyspace events: the puts of
+/// [`Announcement::RECORD`] come first, and the delete of that record comes last.
 pub(crate) fn with_announcements<'c>(
     announced: &'c [u8],
     changes: impl Iterator<Item = (&'c [u8], Change<'c>)> + Clone,

@@ -135,7 +135,9 @@ pub(crate) struct Direct<'a> {
     reusable: &'a mut Option<Box<Staged>>,
     /// The process that requested the writes, and owns the new values.
     requester: Incarnation,
-    /// The savepoint of the innermost [attempt](crate::Transaction::attempt).
+    /// The state to which a rollback returns: the beginning of the innermost
+    /// [attempt](crate::Transaction::attempt), a part of the transaction that can be undone by
+    /// itself.
     savepoint: Savepoint,
     /// Bytes that the transaction may still write.
     free_bytes: usize,
@@ -256,7 +258,8 @@ impl<'a> Direct<'a> {
             .write_subkey(subkey, kind.change(Some(subkey.role), value, expires, self.requester))
     }
 
-    /// Checks that the transaction may write a record of `size` bytes.
+    /// Takes a record of `size` bytes from the bytes that the transaction may still write. Fails if
+    /// they do not suffice, or if the transaction must run again as a staged one anyway.
     #[inline]
     fn admit(&mut self, size: usize) -> DirectResult {
         if self.must_restart() {
@@ -287,13 +290,15 @@ impl<'a> Direct<'a> {
         std::mem::replace(&mut self.savepoint, self.table.savepoint())
     }
 
-    /// Ends an attempt. `outer` is the result of [`Direct::begin_attempt`].
+    /// Ends the part of the transaction that [`Direct::begin_attempt`] began, so that a rollback
+    /// covers the enclosing part again. `outer` is the result of that call.
     #[inline]
     pub(crate) fn end_attempt(&mut self, outer: Savepoint) {
         self.savepoint = outer;
     }
 
-    /// Undoes the writes of the innermost attempt.
+    /// Undoes the writes since the innermost [`Direct::begin_attempt`] that has not ended, or all
+    /// writes if there is none.
     pub(crate) fn roll_back(&mut self) {
         self.table.roll_back(self.savepoint);
     }
@@ -312,7 +317,8 @@ impl<'a> Direct<'a> {
         Some(self.reusable.take().unwrap_or_default())
     }
 
-    /// Returns the work that the meter had counted when the transaction found that it must restart.
+    /// Returns the units of work that the transaction had been charged when it found that it must
+    /// run again as a staged one.
     #[inline]
     pub(crate) fn work_before_restart(&self) -> Option<u64> {
         self.restart
@@ -333,7 +339,7 @@ type ProtectedRecords = dyn Fn(&[u8]) -> bool + Send + Sync;
 pub(crate) struct Staged {
     pub(crate) changes: ChangeList,
     clones: KeyMap<ClonedKey>,
-    /// The lengths of `revoked` and `announced` at the savepoint of the innermost attempt.
+    /// The lengths to which a rollback truncates `revoked` and `announced`.
     savepoint: [usize; 2],
     /// The changed keys in the order of a scan, once a scan or a count has needed them.
     pub(crate) written_keys: Option<Box<WrittenKeys>>,
@@ -355,10 +361,12 @@ pub(crate) struct Staged {
     pub(crate) record_buffer: Vec<u8>,
 }
 
-/// The clone of one key's collection.
+/// A staged transaction's private copy (*clone*) of one key's collection, from which it reads its
+/// own writes.
 pub(crate) struct ClonedKey {
     clone: Box<dyn KeyClone>,
-    /// The clone has all changes whose serial numbers are below this one.
+    /// The changes of a transaction are numbered in order. Those with lower numbers than this have
+    /// been applied to the copy.
     next_serial: u64,
 }
 
@@ -382,15 +390,15 @@ impl Staged {
         }
     }
 
-    /// Returns true if the collection under `key` was opened or changed, so that the transaction
-    /// must read it from its clone.
+    /// Returns true if the transaction has copied or changed the collection under `key`, and so
+    /// must read it from its private copy.
     #[inline]
     pub(crate) fn is_open(&self, key: &[u8]) -> bool {
         self.clones.contains_key(key) || self.changes.has_collection(key)
     }
 
-    /// Returns the clone of the collection under `key`, with all changes so far. `clone_stored`
-    /// clones the collection that the table has.
+    /// Returns the transaction's private copy of the collection under `key`, with all changes so
+    /// far. If there is no copy yet, `clone_stored` makes one from the table.
     #[inline]
     pub(crate) fn open(
         &mut self,
@@ -442,7 +450,8 @@ impl Staged {
         self.announced.as_mut().map(|all| all.drain(since..).collect()).unwrap_or_default()
     }
 
-    /// Begins an attempt, and returns the savepoint of the attempt around it.
+    /// Begins an *attempt*, a part of the transaction that [`Staged::roll_back`] can undo by
+    /// itself. Returns the state at which the enclosing attempt began, for [`Staged::end_attempt`].
     #[inline]
     pub(crate) fn begin_attempt(&mut self) -> StagedSavepoint {
         let lengths = [self.revoked.len(), self.announced.as_ref().map_or(0, Vec::len)];
@@ -450,14 +459,16 @@ impl Staged {
         StagedSavepoint(self.changes.begin_attempt(), outer_lengths)
     }
 
-    /// Ends an attempt. The argument is the result of [`Staged::begin_attempt`].
+    /// Ends the part of the transaction that [`Staged::begin_attempt`] began, so that a rollback
+    /// covers the enclosing part again. The argument is the result of that call.
     #[inline]
     pub(crate) fn end_attempt(&mut self, StagedSavepoint(list, lengths): StagedSavepoint) {
         self.changes.end_attempt(list);
         self.savepoint = lengths;
     }
 
-    /// Drops the changes of the innermost attempt. Returns false if there were none.
+    /// Drops the changes since the innermost [`Staged::begin_attempt`] that has not ended, or all
+    /// changes if there is none. Returns false if there were no such changes.
     pub(crate) fn roll_back(&mut self) -> bool {
         self.take_announced();
         if !self.changes.roll_back() {
@@ -471,9 +482,9 @@ impl Staged {
         true
     }
 
-    /// Prepares the change list for the commit, which replays it on the table. Drops the clones
-    /// first. They share pages with the table, so the replay would otherwise have to copy each page
-    /// that it changes.
+    /// Prepares the change list for the commit, which makes the listed changes in the table. Drops
+    /// the transaction's private copies of collections first. They share memory blocks with the
+    /// table, so the commit would otherwise have to copy each block that it changes.
     #[inline]
     pub(crate) fn finish(&mut self) {
         self.clones.clear();
@@ -506,7 +517,8 @@ impl Staged {
 /// include its own writes. It is built for the first scan or count, and updated for each later one.
 #[derive(Default)]
 pub(crate) struct WrittenKeys {
-    /// The serial number of the first change that the index lacks.
+    /// The changes of a transaction are numbered in order. This is the number of the first change
+    /// that the index lacks.
     pub(crate) next_serial: u64,
     /// For each written key, the cursor at which a scan reaches the key. `None` if the key is
     /// missing after the writes.
@@ -520,7 +532,8 @@ pub(crate) struct WrittenKeys {
 }
 
 impl WrittenKeys {
-    /// Notes the cursor of a written key. `is_stored` returns true if the table has the key.
+    /// Records the cursor at which a scan reaches a written key, or `None` if the key is missing
+    /// after the writes. `is_stored` returns true if the table has the key.
     pub(crate) fn set(
         &mut self,
         key: &[u8],

@@ -43,7 +43,8 @@ use tombolo_core::{
 };
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// The fingerprints of the keys that a transaction has read, or that a client watches.
+/// The keys that a transaction has read, or that a client watches, each with a hash of what it held
+/// (its *fingerprint*). A commit computes the hashes again to detect that a key has changed.
 #[derive(Clone, Default, Debug, Serialize, Deserialize)]
 pub struct ReadSet {
     keys: BTreeMap<Box<[u8]>, KeyFingerprints>,
@@ -54,8 +55,8 @@ pub struct ReadSet {
     /// The leader checks the later writes.
     checked: Option<BTreeMap<u64, u64>>,
     /// The only leader that may commit the transaction, if there is such a condition. It is set by
-    /// a proposal that adds stream entries in that leader's name. Each writer of a stream has a
-    /// record (its *run*) that no other process may change.
+    /// a transaction that runs on a follower, and adds stream entries in that leader's name. Each
+    /// writer of a stream has a record (its *run*) that no other process may change.
     leader: Option<u64>,
 }
 
@@ -67,8 +68,9 @@ struct KeyFingerprints {
     record: Option<u64>,
     elements: Option<u64>,
     ttl_record: Option<u64>,
-    /// The fingerprint of the elements for `WATCH`. Unlike `elements`, it includes the values under
-    /// the key of a bag, and leaves out the consumer groups of a stream.
+    /// The hash of the key's elements that `WATCH` compares. Unlike `elements`, it leaves out the
+    /// consumer groups of a stream. And in a bag, where a key has several values, it includes these
+    /// values.
     watched: Option<u64>,
 }
 
@@ -76,8 +78,8 @@ impl ReadSet {
     /// Adds a watched key, which must keep the value that it has at `now`.
     ///
     /// The TTL record of a collection is left out, because garbage collection changes that record,
-    /// which must not break a `WATCH`. A change by a client is detected by the separate check for
-    /// [arrivals](crate::Subject::arrival).
+    /// which must not break a `WATCH`. If a client changes the TTL, a separate check detects that:
+    /// the one for writes that add something to a key ([arrivals](crate::Subject::arrival)).
     fn watch(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
         let record = Some(stored_record(records, key, now));
         let watched = Some(watched(records, key, now));
@@ -145,8 +147,8 @@ impl ReadSet {
         self.note(key, KeyFingerprints { record, ..KeyFingerprints::default() });
     }
 
-    /// Reads the stored record `key` at `now`, and notes its fingerprint. Never calls the table's
-    /// conflict function.
+    /// Reads the stored record `key` at `now`, and notes a hash of it, so that the commit can
+    /// detect a change. Never calls the application's function for merging siblings.
     pub(crate) fn note_stored(&mut self, records: &dyn Records, key: &[u8], now: Millis) {
         self.note(
             key,
@@ -283,8 +285,9 @@ fn record_fingerprint(key: &[u8], entry: &EntryRef<'_>) -> u64 {
     fingerprint_of(key, &EntryRef { value, ..*entry }).unwrap_or(0)
 }
 
-/// Hashes the siblings instead of the conflict function's result, so that a node without that
-/// function can validate the read.
+/// Hashes a key that has siblings, so that a commit can detect a change. It hashes the siblings,
+/// and not the value into which the application's function merges them. So a node without that
+/// function can validate the read too.
 fn conflict_fingerprint(key: &[u8], siblings: &[Entry]) -> u64 {
     siblings.iter().map(|entry| record_fingerprint(key, &entry.as_ref())).fold(0, u64::wrapping_add)
 }
@@ -398,8 +401,8 @@ struct WatchedKey {
     watchers: usize,
     arrivals: u64,
     /// `None` if the key has not changed since [`Arrivals::take`] last returned it. Otherwise true
-    /// if the key has had arrivals or may have lost a consumer group, and false if elements were
-    /// only removed or delivered.
+    /// if the key has gained a value or an element, or may have lost a consumer group, and false if
+    /// elements were only removed or delivered.
     fresh: Option<bool>,
 }
 
@@ -456,8 +459,8 @@ impl Arrivals {
     }
 
     /// Returns the next watched key that has changed since it was last returned, so that its
-    /// blocked clients can be woken. The flag is true if the key has had arrivals, or may have lost
-    /// a consumer group. It is false if elements were only removed or delivered.
+    /// blocked clients can be woken. The flag is true if the key has gained a value or an element,
+    /// or may have lost a consumer group. It is false if elements were only removed or delivered.
     #[inline]
     pub fn take(&mut self) -> Option<(Box<[u8]>, bool)> {
         let key = self.fresh.pop()?;
@@ -488,7 +491,8 @@ impl RecentArrivals {
     pub(crate) fn note(&mut self, key: &[u8], seq: u64) {
         debug_assert!(self.arrivals.back().is_none_or(|(last, _)| *last < seq), "in order");
         let hash = xxh3_64(key);
-        // A later arrival under the same key makes the earlier arrival redundant.
+        // If the previous entry is for the same key, update it: only the latest write to a key
+        // matters for the check.
         if let Some(last) = self.arrivals.back_mut().filter(|(_, known)| *known == hash) {
             last.0 = seq;
             return;

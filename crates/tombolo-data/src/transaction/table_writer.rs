@@ -72,8 +72,9 @@ pub(crate) struct TableWriter<'t, S> {
     write_time: Millis,
     /// The sequence number of this node's last write before the transaction.
     last_before: u64,
-    /// True if a node is cut off, or if ops may overtake older writes. Only then may
-    /// [`TableWriter::repeat_ttl`] have to write a TTL record again.
+    /// True if a node is cut off, or if ops may overtake older writes. Only then could a new
+    /// element reach a node without its collection's TTL record, so that
+    /// [`TableWriter::repeat_ttl`] has to write that record again.
     may_repeat_ttl: bool,
 }
 
@@ -206,10 +207,13 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
                 },
             );
             if is_beyond {
-                // The version vector does not cover this record, so the record is removed by a
-                // write of its own. A frozen counter shard (one whose writer has ended) gets a
-                // reset instead of a delete. Another node may be adding the totals of other shards
-                // to this shard, and a plain delete might not cancel that write.
+                // The tombstone ends at this node's version vector, which does not cover this
+                // record. So the record is removed by a write of its own.
+                //
+                // A *frozen* counter shard, whose writer has ended, is not deleted, but gets a
+                // *reset*: a version that cancels its increments. Another node may be adding the
+                // totals of other shards to this shard, and a plain delete might not cancel that
+                // write.
                 let frozen = element.entry().value.filter(|value| subkey.is_frozen(value));
                 beyond.push((
                     record,
@@ -250,9 +254,10 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
         });
         let Some((_, dot, ttl)) = newest else { return Ok(()) };
         let is_written = dot.origin == self.table.me() && dot.seq > self.last_before;
-        // Of concurrent TTL records, the greatest is in effect, which need not be the one that was
-        // written last. The two differ if another node has repeated an outdated TTL record. Write
-        // the effective record again in that case too.
+        // If two nodes have written the TTL record concurrently, the greatest of the siblings is in
+        // effect, which need not be the one that was written last. The two differ if another node
+        // has written an outdated TTL record again. Write the record that is in effect again in
+        // that case too.
         let is_due = ttl != Some(effective)
             || self.table.absent_may_have(dot)
             || self.table.may_overtake(dot);
@@ -290,7 +295,8 @@ impl<'t, S: OpenKeys> TableWriter<'t, S> {
     }
 }
 
-/// Passes a change to the core. In a replay, passes its op to `send`.
+/// Passes a change to the core. In the commit of a staged transaction, also passes the resulting op
+/// to `send`.
 #[inline(always)]
 fn write<S: Store>(
     table: &mut Table<S>,

@@ -34,7 +34,8 @@ use tombolo_core::{Budget, Change, Evict, Millis, TableLimits};
 /// Maximum number of transactions that evict for one write.
 const MAX_EVICTION_STEPS: usize = 1_024;
 
-/// Between two transactions that evict, a write looks for at most this many bytes of garbage. That
+/// A write that needs memory frees garbage (records that readers no longer see) before it evicts
+/// keys. Between two transactions that evict, it looks for at most this many bytes of garbage. That
 /// is about as many records as one transaction evicts.
 const GARBAGE_BYTES_PER_STEP: usize = 32 * RECORD_OVERHEAD;
 
@@ -160,10 +161,10 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         for _ in 0..MAX_EVICTION_STEPS {
             let missing = wanted.saturating_sub(freed + displaced).max(self.memory().excess(bytes));
             let stored = self.records.bytes();
-            // Looking for garbage takes time in proportion to the bytes sought, and would be
-            // repeated before each step, although a step evicts only a few dozen keys. So look for
-            // the full amount only if a write is waiting for the memory, and no key was evicted
-            // yet.
+            // Garbage, the records that readers no longer see, is sought before each step of
+            // eviction. That search takes time in proportion to the bytes sought, although a step
+            // evicts only a few dozen keys. So look for the full amount only if a write is waiting
+            // for the memory, and no key was evicted yet.
             let seeks_full_amount = bytes > 0 && evicted == 0;
             let sought =
                 if seeks_full_amount { missing } else { missing.min(GARBAGE_BYTES_PER_STEP) };
@@ -274,9 +275,10 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         if !self.keyspace.compactor.plan(self.table.roster(), self.table.claims()) {
             return GcProgress::default();
         }
-        // In a table with a leader in each site, only one of these leaders compacts. Two leaders
-        // would mark the same shards as frozen concurrently, which gives each shard two siblings. A
-        // shard with siblings is frozen again, so the two leaders would never finish.
+        // In a table with a leader in each site, only one of these leaders combines counter shards.
+        // The first step of that marks the shards as final (*freezes* them). If two leaders did so
+        // concurrently, each shard would get two siblings. A shard with siblings is frozen again,
+        // so the two leaders would never finish.
         let leads = self.leads() && self.table.is_first_site();
         let mut transaction = self.begin_maintenance();
         let cluster = ClusterView::of(self.table, &self.keyspace.collector.progress);
@@ -439,8 +441,9 @@ impl TableMemory {
     }
 
     /// Returns true if writing `value` needs new memory. `replaced` is the size of the values that
-    /// it replaces. Internal writes never count: TTL records, range tombstones, and counter shards
-    /// that are being reset or frozen for compaction.
+    /// it replaces. Internal writes never count: TTL records, range tombstones, and the writes that
+    /// cancel the increments of a counter shard, or mark the shard as final so that it can be
+    /// combined with others.
     fn grows(self, record: &[u8], value: &[u8], replaced: Option<usize>) -> bool {
         let is_free = Subkey::parse(record).is_some_and(|subkey| {
             subkey.role.of().is_none() || subkey.is_reset(value) || subkey.is_frozen(value)

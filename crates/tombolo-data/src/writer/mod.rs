@@ -222,7 +222,8 @@ trait Changes<'c>: Iterator<Item = (&'c [u8], Change<'c>)> + Clone {}
 
 impl<'c, I: Iterator<Item = (&'c [u8], Change<'c>)> + Clone> Changes<'c> for I {}
 
-/// The way in which an attempt at a direct transaction has ended.
+/// How the first run of a transaction has ended, in which it tries to edit the table in place (as a
+/// *direct* transaction).
 enum DirectAttempt<R> {
     /// The transaction has edited its keys in place, and is ready to commit. Readers of these keys
     /// wait until then.
@@ -433,8 +434,9 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         Ok(DirectAttempt::Direct(result))
     }
 
-    /// Returns the bytes that a direct transaction may write. Its commit can neither evict nor be
-    /// refused, so it gets none under memory pressure.
+    /// Returns the bytes that a direct transaction may write. Its commit can neither evict keys nor
+    /// be refused. So under memory pressure the result is 0, which makes a writing transaction
+    /// become a staged one.
     #[inline]
     fn free_bytes(&self) -> usize {
         if self.pressure > MemoryPressure::None {
@@ -515,10 +517,11 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let ReadWriteSet { start, mut staged, meter: _until_written, .. } = read_write_set;
         let pages = staged.changes.run.take_pages();
         let written = self.write_staged(&staged, pages, start.now, request);
-        // A consumer group has read past ranges of a stream without entries, and could not remember
-        // them all. An entry can arrive late in such a range only after an interrupted sync, which
-        // leaves records that the version vector does not cover. So raise the alarm only if there
-        // are such records.
+        // A consumer group remembers the ranges of a stream's ids in which it has found no entries,
+        // so that it can deliver entries that arrive late. Here a group had too many such ranges to
+        // remember them all. An entry can arrive late only after an interrupted sync, which leaves
+        // records that the version vector does not cover. So raise the alarm only if there are such
+        // records.
         if staged.lost_gaps > 0 && !self.table.origins().live_beyond_seen().is_empty() {
             self.table.note_overrun(Budget::Gaps, staged.lost_gaps);
         }
@@ -527,9 +530,9 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         written
     }
 
-    /// Keeps later transactions from reusing the unique numbers that `read_write_set` has used, for
-    /// example in list positions. A commit does this by itself. Call it for a proposal, which is
-    /// committed elsewhere.
+    /// Keeps later transactions from reusing the numbers with which `read_write_set` has made names
+    /// unique, for example list positions. A commit does this by itself. Call it for a transaction
+    /// that has run here, but is sent to the leader for its commit.
     pub fn reserve(&mut self, read_write_set: &ReadWriteSet) {
         self.keyspace.unique = self.keyspace.unique.max(read_write_set.start.unique);
     }
@@ -591,8 +594,9 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let times = [began, now];
         let batch = Some(BatchKind::of(writes, changes.bytes()));
         let is_lone_string = writes == 1 && changes.collections().len() == 0;
-        // The pages contain the puts as they were staged, so they cannot be used if any change was
-        // amended.
+        // The transaction may have packed its puts into the store's blocks (*pages*) before the
+        // commit. The pages contain the puts as they were staged, so they cannot be used if the
+        // commit has adjusted any change.
         let is_amended = matches!(late, Some(Some(_))) || yielding.is_some();
         let paged = pages.filter(|_| !is_amended).map(|pages| (&changes.run, pages));
         let Some(all) = announced else {
@@ -641,7 +645,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
     /// soon as it is written. All changes must then be of strings, and a `request` may have only
     /// one change.
     ///
-    /// `paged` is the [`PutRun`] among `changes`, if pages were built for some of its puts.
+    /// `paged` is given if some of the puts among `changes` were already packed into the store's
+    /// blocks (*pages*). It has the buffer of these puts ([`PutRun`]), and the pages.
     #[inline]
     fn replay<'c>(
         &mut self,
@@ -1024,9 +1029,10 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         }
         let checked_run = |transaction: &mut Transaction<'_>| {
             let reply = call.run(transaction, run);
-            // The leader does not call conflict functions: it may lack them, and a slow one would
-            // delay the requests for all other keys. After this refusal, the requester runs the
-            // call itself, and sends a proposal.
+            // The leader does not call the application's functions for merging siblings: it may
+            // lack them, and a slow one would delay the requests for all other keys. After this
+            // refusal, the requester runs the call itself, and sends its reads and writes for the
+            // leader to validate and commit.
             transaction.check_decided().or(Err(Refused::UnresolvedConflict))?;
             reply.map(Arc::from)
         };
@@ -1161,9 +1167,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         };
         let reply = call::execute_parts(&mut transaction, call.argument, needs_memory);
         let reply: Arc<[u8]> = reply.expect("the first run has decoded the call").into();
-        // This run can meet a conflict that the first run did not. In the first run, an earlier
-        // part may have overwritten a key in conflict. If that part is refused now, a later part
-        // reads the siblings.
+        // This second run can meet a conflict that the first run did not. In the first run, one
+        // caller's operation may have overwritten a key that has siblings. If that operation is
+        // refused now, a later caller's operation reads the siblings.
         transaction.check_decided().or(Err(Refusal::MemoryFull))?;
         let last = self.commit_for(transaction.finish(), Some((request, &reply)))?;
         Ok((reply, last))

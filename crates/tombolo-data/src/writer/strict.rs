@@ -34,7 +34,7 @@ struct LogEntryHeader {
     time: u64,
 }
 
-/// The effect of one request.
+/// The part of a Raft entry for one request, called a *step*: the request's writes and its reply.
 #[derive(Serialize, Deserialize)]
 struct EntryStep<'a> {
     /// The origin and the number of the request. `None` for a step of garbage collection.
@@ -210,7 +210,8 @@ fn step<'t>(
     EntryStep { request, reply, unique: transaction.start.unique, writes: writes.collect() }
 }
 
-/// Returns true if `memory` allows the writes of a step. A strict table evicts nothing.
+/// Returns true if `memory` allows the writes of `step`, which is one request's part of a Raft
+/// entry. A strict table evicts nothing.
 fn fits(memory: TableMemory, transaction: &Transaction<'_>, step: &EntryStep<'_>) -> bool {
     let Transaction { records, start, .. } = transaction;
     let replaced = |record: &[u8]| {
@@ -223,8 +224,8 @@ fn fits(memory: TableMemory, transaction: &Transaction<'_>, step: &EntryStep<'_>
 }
 
 impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
-    /// Begins a batch at `time`, or at the time of the last entry if that is later. The encoded
-    /// entry will be appended to `entry`.
+    /// Begins the Raft entry for a batch of requests, which run at `time`, or at the time of the
+    /// last entry if that is later. The encoded entry will be appended to `entry`.
     ///
     /// # Panics
     ///

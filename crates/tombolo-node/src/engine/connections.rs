@@ -201,9 +201,9 @@ impl Engine {
         let why = link.explain(why, self.links.timeouts().node_timeout);
         tracing::info!(peer = link.peer().name, why, "the link is down");
         self.membership.down_history().link_ended(&link.peer().name, &why, link.fresh_until());
-        // Called for its side effect: `may_miss_tables` remembers for good once this node has
-        // synced with a majority. This link may have completed that majority since the last tick,
-        // so check before the link is removed.
+        // Call `may_miss_tables` only for its side effect: once this node has synced with a
+        // majority of the nodes, it remembers that for good. This link may have completed that
+        // majority since the last tick, so check before the link is removed.
         self.membership.may_miss_tables(&self.machine);
         self.links.remove(link);
         // A stopping node skips `Unlinked`. The event would drop the peer's progress, which is
@@ -512,8 +512,8 @@ pub(crate) async fn accept_links(engine: Arc<Engine>, port: PeerPort) {
         let handshaking = Arc::clone(&handshaking);
         let runtime = engine.lifecycle.runtime().clone();
         let waits = runtime.clone().spawn(async move {
-            // A node sends its hello at once. A port scan sends nothing, and must not use up a
-            // handshake slot.
+            // A real node sends the first message of the handshake at once. A port scan sends
+            // nothing, and must not count towards the limit on handshakes in progress.
             let spoke = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek()).await;
             if !matches!(spoke, Ok(Ok(_))) {
                 tracing::debug!(%address, "closed a connection that sent nothing in time");

@@ -150,15 +150,16 @@ struct IncomingWrites {
 }
 
 impl IncomingWrites {
-    /// Returns true if the peers are to be probed in this tick. `links` is the number of links, and
-    /// `ops` is the total number of ops that have arrived on them.
+    /// Returns true if the peers should get an extra ping (a *probe*) in this tick. `links` is the
+    /// number of links, and `ops` is the total number of ops that have arrived on them.
     fn tick(&mut self, links: usize, ops: u64) -> bool {
         let has_new_ops = std::mem::replace(&mut self.ops, ops) != ops;
-        // With at most three nodes no probe is needed, because the sender of the ops and this node
-        // are a majority by themselves.
+        // The extra pings tell this node whether it is cut off from the majority. With at most
+        // three nodes they are needless, because the sender of the ops and this node are a majority
+        // by themselves.
         if has_new_ops && links > 2 {
-            // Probe for two ticks, because a probe is skipped for a peer that has sent something
-            // within the last tick.
+            // Send the extra pings for two ticks, because a peer that has sent something within the
+            // last tick gets none.
             self.ticks_left = 2;
         }
         let is_due = self.ticks_left > 0;
@@ -350,7 +351,7 @@ struct MissingPeer {
 
 /// The tables that still lack writes which their peers made during a pause of this process.
 struct MissedWrites {
-    /// The end of the pause, by the monotonic clock.
+    /// The time at which this process resumed after its suspension, by the monotonic clock.
     woken: Millis,
     tables: BTreeMap<TableId, MissingPeers>,
 }
@@ -368,8 +369,9 @@ impl MissedWrites {
         missed
     }
 
-    /// Lets each table expire keys again as soon as the table has caught up. Returns when no table
-    /// defers its expiries any more.
+    /// After this process was suspended, a table does not expire keys while it may lack TTL
+    /// updates. This lets each table expire keys again as soon as it has the missed writes, and
+    /// returns when all tables do.
     async fn wait(mut self, engine: &Engine) {
         while !self.tables.is_empty() {
             // The ping is repeated, because a send queue that overflows drops the reply.
@@ -378,8 +380,9 @@ impl MissedWrites {
                 engine.mesh().flush_data(link);
             }
             tokio::time::sleep(DEFERRAL_POLL_INTERVAL).await;
-            // If the process has paused again, the peers' earlier replies prove nothing. Leave the
-            // tables as they are until `find` runs for the new pause.
+            // If the process was suspended again, the peers' earlier replies do not prove that this
+            // node has their writes. Leave the tables as they are until `find` runs for the new
+            // suspension.
             if !engine.mesh().pauses().is_behind(monotonic()) {
                 self.update_marks(engine);
             }
@@ -418,14 +421,15 @@ fn lacks_writes(engine: &Engine, id: TableId, peers: &mut MissingPeers, woken: M
     is_any_awaited
 }
 
-/// Returns true if the table may go on deferring the expiry of keys. It may not if memory is full,
-/// because the expired keys must then be freed.
+/// Returns true if the table may go on keeping expired keys while it waits for TTL updates that it
+/// may have missed. It may not if memory is full, because the expired keys must then be freed.
 fn may_wait(table: &RawTable) -> bool {
     table.pressure() < MemoryPressure::Full
 }
 
 /// Returns true if the peer has replied to a ping that was sent on the data connection after
-/// `woken`, the end of this process's pause.
+/// `woken`, the time at which this process resumed from a suspension. The reply follows the peer's
+/// earlier ops, so these have arrived too.
 fn has_replied(link: &Link, woken: Millis) -> bool {
     link.fresh_until() >= woken.0
 }

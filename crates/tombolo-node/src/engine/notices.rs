@@ -52,7 +52,8 @@ impl Engine {
         );
     }
 
-    /// Handles one notice. `machine` is the locked node machine.
+    /// Handles one *notice*, by which the node machine reports something for the log or the
+    /// application, such as a peer that went down. `machine` is the locked node machine.
     pub(crate) fn notice(self: &Arc<Self>, machine: &Node<RegistryHost>, notice: Notice) {
         match notice {
             Notice::Joined { bootstrapped: true } => log_bootstrap(machine),
@@ -330,8 +331,8 @@ fn warn_of_overruled(TableConfigMismatch { table, peer, ours, theirs }: TableCon
     );
 }
 
-/// Records that a table's conflict function is missing. Raises the alarm once the function has been
-/// missing for [`FUNCTION_GRACE_MILLIS`].
+/// Records that the function which a table's conflict policy names is missing. Raises an alarm in
+/// the log and the status once the function has been missing for [`FUNCTION_GRACE_MILLIS`].
 fn note_absent(table: &RawTable) {
     let resolution_passes = table.resolution_passes();
     let now = monotonic();

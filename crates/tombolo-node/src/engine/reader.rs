@@ -184,9 +184,10 @@ fn process_frames(
                 apply_ops(engine, link, &similar, &mut buffer)?
             }
             Frame::Ping { sent } => {
-                // A peer that was paused serves clients again once it has this pong, so it must
-                // miss no later write. `may_reply_to_ping` therefore makes this node's writers wait
-                // for the peer again before the pong is sent.
+                // A peer whose process was suspended pings this node, and serves clients again once
+                // it has the reply. From then on it must miss no acknowledged write.
+                // `may_reply_to_ping` therefore makes this node's writers wait for the peer again
+                // before the reply is sent.
                 if engine.may_reply_to_ping(link) {
                     link.data().push_pong(sent);
                     has_pongs = true;
@@ -443,8 +444,8 @@ async fn run_frames(
     }
 }
 
-/// Returns the frames of all complete packets at the front of `bytes`, and the length of these
-/// packets.
+/// Returns the encoded messages (*frames*) in all complete packets at the front of `bytes`, and the
+/// length of these packets. A *packet* is a group of frames with one checksum.
 fn frames(bytes: &[u8]) -> Result<(Vec<&[u8]>, usize), ConnectionError> {
     let mut frames = Vec::with_capacity(USUAL_FRAMES);
     let mut consumed = 0;
@@ -471,9 +472,9 @@ struct Backlog<'a> {
     process: ProcessFrames,
     /// Each task returns the size of its frames.
     tasks: TaskSet<Result<usize, ConnectionError>>,
-    /// For each table, and for `None` as in [`DivertedFrames`], a token that is cancelled when the
-    /// latest task for that key has finished. The next task for the key waits for the token, which
-    /// keeps the frames in order.
+    /// For each table, a token that is cancelled when the latest task with that table's frames has
+    /// finished. The table's next task waits for the token, which keeps the frames in order. The
+    /// key `None` is for frames that must follow the ops of all tables.
     ends: BTreeMap<Option<TableId>, CancellationToken>,
     /// The size of the frames of all tasks that have not been joined yet.
     bytes: usize,
@@ -494,8 +495,8 @@ impl<'a> Backlog<'a> {
         let diverted = self.divert(&mut frames).await?;
         (self.process)(self.engine, self.link, &frames)?;
         // Start the tasks only now, because their frames may have to follow frames that were just
-        // processed. In reverse order the key `None` comes last, so its task waits for the tasks of
-        // all tables.
+        // processed. The key `None` has the frames that must follow the ops of all tables. In
+        // reverse order it comes last, so its task waits for all the others.
         diverted.into_iter().rev().for_each(|(table, frames)| self.push(table, frames));
         Ok(())
     }
@@ -797,7 +798,8 @@ impl Decryption {
     }
 }
 
-/// A packet whose last fragment has arrived.
+/// A large packet that was sent in several parts (*fragments*), and whose last fragment has
+/// arrived.
 struct CompletePacket {
     /// The index at which [`splice`] inserts this packet's frames among the other frames of the
     /// same read. It is the number of ordinary frames, not fragments, that came before the packet's
@@ -806,7 +808,8 @@ struct CompletePacket {
     bytes: Vec<u8>,
 }
 
-/// Collects the fragments of the large packets on one connection, until each packet is complete.
+/// Collects the *fragments* on one connection until their packets are complete. A sender cuts a
+/// large packet into fragments, so that the messages of other tables can pass between them.
 struct Reassembly {
     memory: Arc<Memory>,
     account: Account,

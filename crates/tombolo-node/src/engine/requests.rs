@@ -67,9 +67,10 @@ use tombolo_core::{
 };
 use tombolo_data::{AtomicOp, Call, MemoryPressure, SharedCall};
 
-/// The term that all jobs have in the [`Sequencer`]. For strict tables, the sequencer uses terms to
-/// drop the jobs of an earlier leadership. Other tables need no terms, because each commit checks
-/// under the table's lock that this node still has its leader leases.
+/// The [`Sequencer`] tags each queued request with a *term*, a period of leadership. That lets
+/// strict tables drop the requests of an earlier leadership. All other tables use this constant
+/// term, because each commit checks under the table's lock that this node still has its leader
+/// leases.
 const TERM: u64 = 0;
 
 /// The requester's side.
@@ -82,7 +83,8 @@ impl Engine {
     }
 
     /// Tells the leader to drop the request `id`, which may still be in the leader's queue. With
-    /// `part`, only that one call of a [`SharedRequest`] is dropped. Nobody waits for the reply.
+    /// `part`, the request combines the operations of several callers ([`SharedRequest`]), and only
+    /// those of that one caller are dropped. Nobody waits for the reply.
     async fn cancel_on_leader(self: Arc<Self>, table: TableId, id: RequestId, part: Option<usize>) {
         let Some(table) = self.table(table) else { return };
         table.congestion().released().await;
@@ -124,8 +126,8 @@ impl Engine {
                 self.send_request(&mut node, table, call, ack, timeout)
             } else {
                 // This call must wait for its turn to lock the node machine. Put it into the queue
-                // of unsent requests meanwhile. Otherwise a later call, which joins a shared
-                // request without waiting, would overtake this one.
+                // of unsent requests meanwhile. Otherwise a later call, which adds its operations
+                // to the request of other callers and need not wait, would overtake this one.
                 let queued =
                     QueuedRequest::new(self, table, SingleRequest::Unsent { call, ack, timeout });
                 let _turn = turn.await;
@@ -174,7 +176,8 @@ impl Engine {
     ) -> (Reply, Option<String>) {
         let id = caller.id;
         self.mesh().batching().note(caller.waiting_callers);
-        // Flush at once only if no other request would share the flush.
+        // Write the request to the socket at once only if no other caller is active, whose request
+        // could share the system call.
         if caller.waiting_callers == 1 {
             self.mesh().flush();
         }
@@ -202,9 +205,10 @@ impl Engine {
         if table.access().leads() {
             return None;
         }
-        // Do not share if one call could make the others fail. In a table with a conflict function,
-        // one key with an unresolved conflict makes the leader refuse the entire request. And near
-        // a memory limit, some calls may fit although all of them together do not.
+        // Do not combine calls into one request if one call could make the others fail. In a table
+        // that merges siblings by a function of the application, one key with an unresolved
+        // conflict makes the leader refuse the entire request. And near a memory limit, some calls
+        // may fit although all of them together do not.
         let rules = table.rules();
         if rules.has_function
             || rules.max_bytes < usize::MAX
@@ -412,8 +416,8 @@ impl Drop for SendTask {
         while !self.has_sent
             && let Some(request) = self.table.unsent_requests().pop()
         {
-            // Only shared requests need to be failed here. The caller of a request that is not
-            // shared notices by itself that the node has stopped.
+            // Fail only the requests that several callers share. A caller with a request of its own
+            // notices by itself that the node has stopped.
             if let UnsentRequest::Shared(request) = request {
                 drop(ReplyTask { table: self.table.clone(), request });
             }
@@ -680,8 +684,8 @@ impl Backend for Engine {
         );
     }
 
-    /// Steps down as the table's leader while a job hangs, so that another node executes the
-    /// waiting jobs.
+    /// Steps down as the table's leader while a long request, such as a script, hangs, so that
+    /// another node executes the waiting requests.
     fn note_hanging(self: &Arc<Self>, table: &RawTable) {
         let Ok(()) = self.command::<Infallible>(|node, now| {
             Ok(node.set_overdue(now, table.id(), self.procedures().hanging_on(table.id()) > 0))

@@ -123,8 +123,9 @@ async fn run_ticker(engine: Arc<Engine>, heartbeat: HeartbeatThread) {
             engine.handle_in(&mut node, Event::Tick { wall: wall() });
             node.awaits_peers(monotonic())
         };
-        // Writers that began to wait for acknowledgements since the last tick start their timers
-        // only now. So a write that is acknowledged quickly needs no timer.
+        // A writer that waits for acknowledgements sets no timer for its timeout at first, so that
+        // a quickly acknowledged write needs none. Make those that have waited since the last tick
+        // set their timers now.
         let awaited = engine.tables.request_ack_timers();
         monitor.probe(&engine, awaited, awaits_peers);
         engine.mesh().batching().tick();

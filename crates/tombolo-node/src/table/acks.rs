@@ -175,7 +175,8 @@ impl AckTracker {
         waiting
     }
 
-    /// Wakes writers that have waited for long, so that they set a timer for their timeout.
+    /// Writers begin to wait for acknowledgements without a timer, to save its cost. This wakes
+    /// those that have waited for long, so that they set a timer for their timeout.
     pub(crate) fn request_timers(&self) {
         let for_all = self.for_all.request_timers();
         let for_some = self.for_some.request_timers();
@@ -200,7 +201,9 @@ struct AckWaiters {
 #[derive(Default)]
 struct AckWaitQueue {
     waiting: VecDeque<WaitingWriter>,
-    /// Highest waiting sequence number at the last call of [`AckWaiters::request_timers`].
+    /// The highest sequence number that was waiting at the last call of
+    /// [`AckWaiters::request_timers`]. Writers up to this number have waited for a full period by
+    /// the next call.
     last_checked: u64,
 }
 
@@ -251,7 +254,8 @@ impl AckWaiters {
             woken += count;
             if count < due.len() {
                 // This is the last group, so `woken` is final. Store it before the writers wake up,
-                // because their next write calls `woke_many` to decide whether to share a flush.
+                // because their next write calls `woke_many` to decide whether to wait for other
+                // writers before it sends its op.
                 self.woken.store(woken, Relaxed);
             }
             delegation.wake(due[..count].iter_mut().map(|due| due.take().expect("it was filled")));

@@ -27,12 +27,14 @@ use tombolo_store::Reader;
 /// appears as `orders~shadowed`. Clients cannot create a name with this suffix.
 const SHADOWED_SUFFIX: &str = "~shadowed";
 
-/// Maximum number of concurrent conflict resolution passes for one table. Each occupies a thread.
+/// Maximum number of passes that apply the conflict policy to one table's keys at the same time.
+/// Each occupies a thread.
 const MAX_CONCURRENT_PASSES: usize = 8;
 
-/// Number of conflict resolution passes, about two seconds, that a node waits for each node that
-/// precedes it as the writer of resolutions. For example, the node of rank 2 has two nodes before
-/// it, and writes only after 80 passes. See [`ResolutionPasses`].
+/// Only one node should write the resolutions of conflicts, normally the one with the lowest id.
+/// Before another node steps in, it waits this many passes over the conflicts, about two seconds,
+/// for each peer with a lower id. For example, a node with two such peers writes only after 80
+/// passes. See [`ResolutionPasses`].
 const PASSES_PER_RANK: usize = 40;
 
 /// The names of a table, and the facts about it that never change.
@@ -253,9 +255,9 @@ pub(crate) struct ResolutionPasses {
     ///
     /// Invariant: `running <= MAX_CONCURRENT_PASSES`.
     running: AtomicUsize,
-    /// How long this node has left the writing of resolutions to the nodes with lower ids. It
-    /// counts the passes in which this node found a resolution, and is reset when a peer writes
-    /// one.
+    /// How long this node has left it to the nodes with lower ids to replace siblings by the
+    /// policy's choice. It counts the passes over the conflicts in which this node had such a write
+    /// to make, and is reset when a peer makes one.
     passes_waited: AtomicUsize,
     /// Whether any node has the conflict function that the policy names. Only a periodic check in
     /// the engine changes this.
@@ -276,7 +278,8 @@ impl ResolutionPasses {
         self.function_state() == FunctionState::Missing
     }
 
-    /// Tries to start a pass. After `true`, the caller must call [`ResolutionPasses::finish`].
+    /// Tries to start a *pass*, which applies the conflict policy to the keys that have siblings.
+    /// After `true`, the caller must call [`ResolutionPasses::finish`].
     ///
     /// Returns `false` if a pass is running, because both would resolve the same keys. But
     /// `hung_calls` passes are stuck in the application's conflict function, and do not count as
@@ -288,7 +291,8 @@ impl ResolutionPasses {
         self.running.fetch_update(Relaxed, Relaxed, one_more).is_ok()
     }
 
-    /// Ends a pass. `has_decided` is true if the pass has found a resolution for some key.
+    /// Ends a pass over the table's conflicts. `has_decided` is true if the policy has chosen a
+    /// value for some key.
     pub(crate) fn finish(&self, has_decided: bool) {
         self.passes_waited.fetch_add(has_decided.into(), Relaxed);
         let running = self.running.fetch_sub(1, Relaxed);
@@ -301,9 +305,9 @@ impl ResolutionPasses {
         self.passes_waited.store(0, Relaxed);
     }
 
-    /// Returns true if this node may take over the writing of resolutions. `rank` is the number of
-    /// nodes that have precedence for that job. Each of them gets [`PASSES_PER_RANK`] passes to
-    /// write one.
+    /// Returns true if this node may take over the job of replacing siblings by the conflict
+    /// policy's choice. `rank` is the number of nodes that have precedence for that job. Each of
+    /// them gets [`PASSES_PER_RANK`] passes over the conflicts to make such a write.
     pub(crate) fn has_waited_for_rank(&self, rank: usize) -> bool {
         self.passes_waited.load(Relaxed) >= rank * PASSES_PER_RANK
     }

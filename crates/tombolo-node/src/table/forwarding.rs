@@ -82,8 +82,8 @@ impl UnsentRequests {
     }
 
     /// Adds the operations of a call to the newest request if possible, and otherwise to a new one.
-    /// Returns the request, and the index of the call's part in it. Index 0 means that the request
-    /// is new, and the caller must start a task that sends it.
+    /// Returns the request, and the position of this call among the calls in that request. Position
+    /// 0 means that the request is new, and the caller must start a task that sends it.
     pub(crate) fn add(
         &self,
         operations: &[AtomicOp],

@@ -153,15 +153,17 @@ impl Supervisor for TransactionSupervisor {
 /// between `begin_removal` and `end_removal`. Its memory is not charged to the client, so that
 /// deletes work even when memory is full.
 struct RemovalMemory {
-    /// The memory that finished removals still use.
+    /// The memory that the transaction's finished deletes still use.
     ended: usize,
-    /// The transaction's memory when the current removal began. `None` between removals.
+    /// The transaction's memory when the current delete began. `None` while nothing is being
+    /// deleted.
     began_with: Option<usize>,
     loan: Loan,
 }
 
 impl RemovalMemory {
-    /// Returns how many of the transaction's `allocated` bytes belong to removals.
+    /// Returns how many of the transaction's `allocated` bytes it has allocated in order to delete
+    /// data.
     fn part_of(&self, allocated: usize) -> usize {
         (self.ended + allocated).saturating_sub(self.began_with.unwrap_or(allocated)).min(allocated)
     }

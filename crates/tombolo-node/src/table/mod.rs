@@ -233,8 +233,8 @@ impl RawTable {
     }
 
     /// Returns a handle to the same table that does not keep the node running, for use in
-    /// background tasks. The new handle is never [guarded](RawTable::is_guarded), even if this one
-    /// is.
+    /// background tasks. If this handle is restricted to cleaning up after a node that went down
+    /// (it is [guarded](RawTable::is_guarded)), the new handle does not have that restriction.
     #[inline]
     pub fn lend(&self) -> RawTable {
         self.with_node(self.node().non_owning(None))
@@ -413,9 +413,9 @@ impl RawTable {
         if self.takes_collections() || self.records().collections().is_empty() {
             return false;
         }
-        // Reset the three alterable settings that rule out collections. If the table still could
-        // not have any, it never had any, and its keys only happen to look like a collection's
-        // records.
+        // Three settings can rule out collections and can be altered later. Reset those in a copy
+        // of the configuration. If the table could not have collections even then, it never had
+        // any, and its keys only happen to look like a collection's records.
         let policy = tombolo_core::Policy::Newest;
         let owner_down = tombolo_core::OwnerDown::Keep;
         let config = TableConfig { policy, owner_down, ttl: None, ..self.config() };
@@ -425,9 +425,10 @@ impl RawTable {
     /// Returns the time that is left until `expires`.
     #[inline]
     pub fn time_until(&self, expires: SystemTime) -> Duration {
-        // Take the later of the table's time and the cluster time. They differ only in a strict
-        // table, whose time comes from its Raft log. That time stands still while the table is
-        // idle, and may be ahead after the cluster time has jumped.
+        // Take the later of two times: the one by which the table's keys expire, and the wall-clock
+        // time of the cluster. They differ only in a strict table, whose time comes from its Raft
+        // log. That time stands still while the table is idle, and may be ahead after the cluster
+        // time has jumped.
         let of_table = self.clock_offset().to_cluster(self.now());
         let now = of_table.max(crate::clock::now());
         expires.duration_since(moment(now)).unwrap_or_default()
@@ -663,8 +664,8 @@ impl RawTable {
         self.state.clock.set_lacks_missed_writes(lacks);
     }
 
-    /// Records that the task of [`RawTable::publish_expiries`] has just run. If its next run is
-    /// late, the process was probably suspended.
+    /// Records that the periodic check for expired keys ([`RawTable::publish_expiries`]) has just
+    /// run. If its next run is late, the process was probably suspended.
     pub(crate) fn note_expiry_check(&self) {
         self.state.clock.note_expiry_check(monotonic());
     }
@@ -691,9 +692,9 @@ impl RawTable {
         table.set_wall(now);
     }
 
-    /// Returns how far the table's time, in which expiry times are stored, is ahead of the cluster
-    /// time, which users see. The offset is zero except in a strict table, whose time does not
-    /// follow a jump of the clocks.
+    /// Returns how far the table's own clock, by which expiry times are stored, is ahead of the
+    /// cluster's wall-clock time, which users see. The offset is zero except in a strict table,
+    /// whose time does not follow a jump of the clocks.
     #[inline]
     pub(crate) fn clock_offset(&self) -> ClockOffset {
         // Test first, so that reads of other tables do not pay for loading the rules.
@@ -745,10 +746,10 @@ impl RawTable {
         self.update_evictable(&mut locked);
     }
 
-    /// Runs a short `step` on the core table under the lock, and then reacts to what the step may
-    /// have changed. For example, it updates the list of links on which this node sends its ops,
-    /// and wakes the writers whose acknowledgements have arrived. Use [`RawTable::peek_core`] if
-    /// the step needs none of that.
+    /// Runs a short `step` on the table's replication state machine (the *core table*) under the
+    /// lock, and then reacts to what the step may have changed. For example, it updates the list of
+    /// links on which this node sends its ops, and wakes the writers whose acknowledgements have
+    /// arrived. Use [`RawTable::peek_core`] if the step needs none of that.
     pub(crate) fn with_core<R>(&self, step: impl FnOnce(&mut Table<ConcurrentStore>) -> R) -> R {
         let mut locked = self.state.locked.lock();
         self.set_clock(locked.table_mut());
@@ -773,10 +774,10 @@ impl RawTable {
         result
     }
 
-    /// Runs a short `step` on the core table under the lock. Unlike [`RawTable::with_core`], this
-    /// neither passes the time to the core table nor wakes writers. So `step` must do nothing that
-    /// a waiting writer needs to learn of: it must not record an acknowledgement, or start or stop
-    /// the stream of ops to a peer.
+    /// Runs a short `step` on the table's replication state machine (the *core table*) under the
+    /// lock. Unlike [`RawTable::with_core`], this neither passes the time to the core table nor
+    /// wakes writers. So `step` must do nothing that a waiting writer needs to learn of: it must
+    /// not record an acknowledgement, or start or stop the stream of ops to a peer.
     pub(crate) fn peek_core<R>(&self, step: impl FnOnce(&mut Table<ConcurrentStore>) -> R) -> R {
         step(self.state.locked.lock().table_mut())
     }

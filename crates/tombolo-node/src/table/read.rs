@@ -240,9 +240,10 @@ impl RawTable {
     ) -> u64 {
         let mut shown = 0;
         let mut skipped = 0;
-        // Counters are stored like collections, but readers see them as strings. So scan those, and
-        // skip other collections. If the table cannot have collections, skip nothing: a key that
-        // looks like an element is then an ordinary key.
+        // A counter is stored like a collection, with one record for each node's increments, but
+        // readers see it as a string. So scan the records of counters, and skip those of other
+        // collections. If the table cannot have collections, skip nothing: a key that looks like an
+        // element is then an ordinary key.
         let parts =
             if self.takes_collections() { RecordFilter::Counters } else { RecordFilter::All };
         self.records().scan_while(cursor, parts, self.now(), |key, entry| {
@@ -308,9 +309,10 @@ impl TransactionBatch<'_> {
         let before = RecordsVersion::of(table);
         let mut transaction = Transaction::new(records, self.next_read_context(before));
         let result = read(&mut transaction);
-        // Validate the read as a seqlock does: the store's change counters must be the same as
-        // before. A write of one record is atomic, so a read of one record can ignore the counter
-        // of such writes. Every read must check the counter of commits that change several records.
+        // Validate the read as a seqlock does: the store's two change counters must be the same as
+        // before. One counts the writes of a single record, and the other the commits that change
+        // several records. A write of one record is atomic, so a read of one record can ignore the
+        // first counter. Every read must check the second.
         let is_undisturbed = transaction.is_single_read()
             || before.changes.is_some() && records.change_count() == before.changes;
         if is_undisturbed && before.batches.is_some() && records.batch_count() == before.batches {
@@ -395,9 +397,10 @@ impl RawTable {
     fn try_read_unlocked<R>(&self, read: &mut impl FnMut(&mut Transaction<'_>) -> R) -> Option<R> {
         let time = self.state.clock.log_time();
         let mut transaction = Transaction::optimistic(&self.state.records, self.read_context());
-        // If the time differs, this strict table has applied a Raft log entry while the transaction
-        // was being created. The transaction could then check the new records for expiry against
-        // the old time, so give up this attempt.
+        // A strict table expires keys by the time of its last Raft log entry. If that time differs
+        // now, the table has applied an entry while the transaction was being created. The
+        // transaction could then check the new records for expiry against the old time, so give up
+        // this attempt.
         if self.state.clock.log_time() != time {
             return None;
         }
@@ -664,8 +667,8 @@ impl RawTable {
         bag.and_then(|bag| bag.objects(key, now())).map_or(0, |objects| objects.count())
     }
 
-    /// Returns the expiry of an object of a bag. `None` if the object is not there or does not
-    /// expire.
+    /// Returns the expiry of `object`, one of the values that `key` has in a bag. `None` if the
+    /// object is not there or does not expire.
     #[inline]
     pub fn object_expires(&self, key: &[u8], object: &[u8]) -> Option<SystemTime> {
         let (composite, value) = self.record_of_object(key, object);
@@ -696,8 +699,9 @@ impl RawTable {
             })
     }
 
-    /// Splits a record of a bag, as [`scan`](RawTable::scan) shows it, into its key and its object.
-    /// Returns `None` if the table is not a bag.
+    /// Splits a stored record of a bag, as [`scan`](RawTable::scan) shows it, into the
+    /// application's key and one of that key's values (an *object*). Returns `None` if the table is
+    /// not a bag.
     pub fn object_at<'r>(
         &self,
         stored_key: &'r [u8],
@@ -710,14 +714,15 @@ impl RawTable {
         Some((key, if self.has_secondary_key() { record.value } else { identity }))
     }
 
-    /// Returns the stored key and value of the record for one object of a bag. The stored key is a
-    /// *composite key*: `key`, followed by the object or by the field that identifies it.
+    /// Returns the stored key and value of the record for `object`, one of the values of `key` in a
+    /// bag. The stored key is a *composite key*: `key`, followed by the object or by the field that
+    /// identifies the object.
     pub fn record_of_object<'o>(&self, key: &[u8], object: &'o [u8]) -> (Vec<u8>, &'o [u8]) {
         self.conflict_resolver().objects.record_of(key, object)
     }
 
-    /// Returns the keys under which the store keeps the objects of `key`, one for each object, in
-    /// order.
+    /// In a bag, each value of `key` is a record of its own. Returns the stored keys of these
+    /// records, in order.
     pub(crate) fn composites(&self, key: &[u8]) -> Vec<Vec<u8>> {
         let mut composites = Vec::new();
         self.walk_key(key, |composite, _| {
@@ -727,8 +732,8 @@ impl RawTable {
         composites
     }
 
-    /// Calls `visit` with the stored key and value of each record that contains an object of `key`,
-    /// until `visit` returns `Break`.
+    /// In a bag, each value of `key` is a record of its own. Calls `visit` with the stored key and
+    /// value of each such record, until `visit` returns `Break`.
     fn walk_key(&self, key: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>) {
         if self.kind() != Kind::Bag {
             return;
@@ -875,8 +880,8 @@ impl RawTable {
         }
     }
 
-    /// In a typed table, fails with [`WriteError::Typed`] unless `key` and `value` are well-formed
-    /// encodings.
+    /// Fails with [`WriteError::Typed`] if the table contains serialized Rust values (it is
+    /// *typed*), and `key` or `value` is not a well-formed serialization.
     #[inline]
     pub(crate) fn check_encoding(&self, key: &[u8], value: &[u8]) -> Result<(), WriteError> {
         let is_valid = || {
@@ -886,8 +891,8 @@ impl RawTable {
         if !self.is_typed() || is_valid() { Ok(()) } else { Err(WriteError::Typed) }
     }
 
-    /// In a typed table, fails unless the operation is sure to leave a well-formed value. An
-    /// increment, for example, would store plain digits.
+    /// In a table of serialized Rust values (a *typed* table), fails unless the operation is sure
+    /// to leave a well-formed value. An increment, for example, would store plain digits.
     pub(crate) fn check_operation(&self, op: &AtomicOp) -> Result<(), WriteError> {
         match &op.edit {
             Edit::Put { value, .. } => self.check_encoding(&op.key, value),
@@ -896,7 +901,8 @@ impl RawTable {
         }
     }
 
-    /// Fails if the table is typed. This is for calls that could write any bytes.
+    /// Fails if the table contains serialized Rust values (it is *typed*). This is for calls that
+    /// could write any bytes, which the application could not deserialize.
     #[inline]
     pub(crate) fn must_not_be_typed(&self) -> Result<(), WriteError> {
         if self.is_typed() { Err(WriteError::Typed) } else { Ok(()) }

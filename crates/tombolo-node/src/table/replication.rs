@@ -59,8 +59,8 @@ const ENTRY_BYTES_PER_WRITE: usize = 32;
 /// followers.
 const ENTRY_COPIES: usize = 6;
 
-/// Bytes that a transaction may always write, even if the node's memory budget for clients is
-/// nearly used up.
+/// Bytes that a transaction of a strict table may always write to its Raft log entry, even if the
+/// node's memory budget for clients is nearly used up.
 const MIN_ENTRY_BUDGET: usize = 8 << 20;
 
 /// Ops, and the acknowledgements that have arrived for them.
@@ -122,7 +122,8 @@ impl RawTable {
         let mut worst = OpArrival::InOrder;
         let mut to_relay = Vec::new();
         for records in transactions {
-            // If the peer writes the resolutions of conflicts, this node need not take over that
+            // A *resolution* is a write that replaces the siblings of a key, and only one node
+            // should write resolutions. If the peer writes them, this node need not take over that
             // job. A resolution is always a transaction of its own, so checking the first record is
             // enough.
             if records[0].entry.meta.is_resolution {
@@ -268,8 +269,8 @@ impl RawTable {
         for _ in 0..work {
             tokio::task::coop::consume_budget().await;
         }
-        // A strict table issues a receipt only once a majority has the write, so there is nothing
-        // to wait for.
+        // A write to a strict table returns only once a majority has it, so there is nothing to
+        // wait for.
         if ack == Ack::Local || !self.backend().replicates_by_ops() {
             self.mesh().pace(self.id()).await;
             return Ok(Acked { receipt: Some(receipt), ..Acked::default() });
@@ -495,7 +496,7 @@ pub struct Digest {
 }
 
 impl Digest {
-    /// Number of parts in a digest.
+    /// The number of groups (*parts*) into which a digest hashes the keys.
     pub const PARTS: u32 = 256;
 }
 
@@ -554,8 +555,9 @@ impl RawTable {
         Digest { seen, fingerprint, parts, at_rest }
     }
 
-    /// Returns the keys of one part of a digest in their order, each with a checksum of its values.
-    /// See [`RawTable::digest`] for `min_expiry`.
+    /// A [`Digest`] hashes the keys into numbered groups, its *parts*. Returns the keys of the
+    /// group `part` in their order, each with a checksum of its values. See [`RawTable::digest`]
+    /// for `min_expiry`.
     pub fn digest_part(&self, part: u32, min_expiry: SystemTime) -> Vec<(Vec<u8>, u64)> {
         let mut keys: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
         self.walk(min_expiry, |key, fingerprint| {

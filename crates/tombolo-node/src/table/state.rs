@@ -654,7 +654,7 @@ mod log {
     }
 }
 
-/// The work lists of a node.
+/// For each background task of a node, the list of the tables that have work for that task.
 #[derive(Clone, Default)]
 pub(crate) struct WorkLists {
     /// Tables that have changed, which the node machine must visit at its next tick.
@@ -689,13 +689,15 @@ pub(crate) struct WorkList {
     added: Arc<Notify>,
 }
 
-/// Entry of one table in a work list, with a flag that is set while the table is listed.
+/// The entry of one table in a [`WorkList`], the list of tables that a background task must visit.
+/// Its flag is set while the table is listed.
 struct WorkListEntry {
     table: TableId,
     is_listed: AtomicBool,
 }
 
-/// Handle with which one table adds itself to a work list.
+/// The handle with which one table adds itself to a [`WorkList`], so that a background task visits
+/// the table.
 pub(crate) struct WorkListHandle {
     entry: Arc<WorkListEntry>,
     list: WorkList,

@@ -52,8 +52,9 @@ impl RawTable {
     /// It waits for such operations if they are still running. Returns `None` if there is no such
     /// value, or if the value was already put back into the table.
     pub async fn claim_abandoned(&self, op: &AtomicOp) -> Option<Box<[u8]>> {
-        // A guarded handle cleans up after a node that went down, and must not remove that node's
-        // newer records. The abandoned value may come from such a record, so do not hand it out.
+        // A handle with a guard belongs to a callback that cleans up after a node that went down,
+        // and must not remove that node's newer records. The value of the cancelled operation may
+        // come from such a record, so do not hand it out.
         if self.guard().is_some() && is_undoable(op) {
             return None;
         }
@@ -97,8 +98,8 @@ impl RawTable {
         let committed = self.operate(ops, Order::Leader, ack, timeout).await?;
         let is_written = !committed.acked.is_ok_and(|acked| acked.receipt.is_none());
         match (committed.output.into_iter().next().ok_or(WriteError::Lost)?, &ops[0].expect) {
-            // The operation can succeed without a write if this handle is guarded, and the guard
-            // protects the record from clean-up. Nothing was taken then.
+            // A callback that cleans up after a node that went down silently skips that node's
+            // newer records. The operation then succeeds without a write, and nothing was taken.
             (AtomicResult::Done(_), Expect::Value(value)) => {
                 Ok(AtomicResult::Done(is_written.then(|| value.clone())))
             }
@@ -165,8 +166,9 @@ impl RawTable {
     }
 }
 
-/// A running operation whose caller still waits. The caller polls it, but does not own it, so that
-/// a background task can take over.
+/// A running operation that takes a value out of the table, such as a pop, and whose caller still
+/// waits. The caller polls the operation, but does not own it. So a background task can finish the
+/// operation if the caller's future is dropped.
 struct PendingTake {
     table: RawTable,
     ops: Arc<[AtomicOp]>,
@@ -200,8 +202,8 @@ struct AbandonOnDrop {
 
 impl Drop for AbandonOnDrop {
     fn drop(&mut self) {
-        // Add the operation to the abandoned ones before removing it from the running ones, so that
-        // a node that shuts down always finds it in one of the two lists.
+        // Add the operation to the list of those without a caller before removing it from the
+        // running ones, so that a node that shuts down always finds it in one of the two lists.
         self.take.abandon();
         if let Some(number) = self.number {
             self.take.table.node().abandoned_takes.remove_pending(number);
@@ -250,7 +252,8 @@ struct TakenValue {
     expires: Option<SystemTime>,
 }
 
-/// An operation whose caller was dropped, with the value that it has taken.
+/// An operation such as a pop whose caller's future was dropped, with the value that it has taken
+/// out of the table. The value goes to a later caller, or is put back.
 struct AbandonedTake {
     table: TableId,
     op: AtomicOp,
@@ -272,7 +275,8 @@ type TakesOfKey = Vec<Arc<AbandonedTake>>;
 
 /// A running operation that can be handed over to a background task.
 trait AbandonableOperation: Send + Sync {
-    /// Turns the operation into an [`AbandonedTake`], unless it has finished.
+    /// Detaches the operation from its caller, unless it has finished. It becomes an
+    /// [`AbandonedTake`], which a background task finishes.
     fn abandon(&self);
 }
 

@@ -252,10 +252,10 @@ impl RawTable {
         }
     }
 
-    /// Sets whether evictions and garbage collection label their deletes with
-    /// [announcements](Watch::with_announcements), from which the server makes keyspace
-    /// notifications. With `true`, an evicted key is reported as `evicted`. Freeing records that
-    /// readers no longer see then causes no notification.
+    /// Sets whether evictions and garbage collection say why they delete a key. They do so in extra
+    /// changes, called [announcements](Watch::with_announcements), from which the server makes
+    /// keyspace notifications. With `true`, an evicted key is reported as `evicted`. Freeing
+    /// records that readers no longer see then causes no notification.
     pub fn announce_maintenance(&self, announces: bool) {
         self.with_writer(|writer| writer.keyspace.announce_maintenance(announces));
     }
@@ -332,7 +332,8 @@ debug_as!(Watch, watch, span: watch.span);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RecordLayout {
     Values,
-    /// A bag. Each stored key consists of a key and an object.
+    /// A bag, in which a key has several values. Each stored key consists of the application's key
+    /// and one value.
     Objects,
     /// A bag that identifies each object by one of its fields, the *secondary key*. Each stored key
     /// consists of the bag's key and that field, and the stored value is the entire object.
@@ -500,7 +501,8 @@ impl Watch {
     /// Positions the watch after `cursor`. Returns false if changes would be missed.
     fn try_resume_from(&mut self, cursor: &Cursor) -> bool {
         let mine = cursor.process == self.table.me() && cursor.table == self.table.id();
-        // A cursor from before the first `Current` has no number.
+        // A cursor that was taken while the watch still emitted the table's initial content has no
+        // number, and cannot be resumed.
         let Some(number) = cursor.number.filter(|_| mine) else { return false };
         self.read = number;
         self.emitted = number;
@@ -576,8 +578,8 @@ impl Watch {
                 self.ready.extend(track_expiry(&mut self.deadlines, record, event, offset));
                 continue;
             }
-            // The hub stops delivering when the node or table ends. The remaining changes are in
-            // the feed.
+            // The task that passes changes to this watch stops when the node or the table ends. The
+            // remaining changes must then be read from the feed.
             let is_over = self.ended.as_mut().poll(context).is_ready();
             if is_over {
                 self.inbox.fall_behind();
@@ -616,8 +618,8 @@ impl Watch {
         }
     }
 
-    /// Fetches changes from the inbox, or from the feed if the watch is behind. `is_over` is true
-    /// if no further changes will come.
+    /// Fetches changes from the watch's own queue (its *inbox*), or directly from the feed if the
+    /// inbox has missed some. `is_over` is true if no further changes will come.
     fn fetch_changes(&mut self, context: &Context<'_>, is_over: bool) -> FetchResult {
         match self.inbox.take(context) {
             InboxStatus::Empty => return FetchResult::Idle,
@@ -770,9 +772,10 @@ fn is_invisible_counter_change(table: &RawTable, change: &KeyChange) -> bool {
     let subject = Subject::of(&change.key);
     let is_delete = change.kind == ChangeKind::Delete;
     if subject.is_compaction(&change.value) {
-        // Compaction rewrites a shard as a *frozen* one, and later deletes it. Neither changes the
-        // total. But two other changes of a frozen shard do: its insert on a node that never had
-        // the shard, and its delete when the entire counter expires.
+        // To combine the shards of ended processes, garbage collection first rewrites each as
+        // *frozen*, which means final, and later deletes it. Neither changes the total. But two
+        // other changes of a frozen shard do: its insert on a node that never had the shard, and
+        // its delete when the entire counter expires.
         return change.kind == ChangeKind::Update || is_delete && table.get_record(key).is_some();
     }
     is_delete && subject.is_removal(&change.value)

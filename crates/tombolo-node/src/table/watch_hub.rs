@@ -39,7 +39,8 @@ const MAX_INBOX_BYTES: usize = 1 << 20;
 /// Maximum number of changes that are read from the feed under one acquisition of the table's lock.
 pub(crate) const FEED_BATCH: usize = 256;
 
-/// Watchers of a table, with their inboxes.
+/// The watchers of a table. Each has an *inbox*, a queue into which a background task copies the
+/// changes of the watched keys from the table's feed.
 ///
 /// Lock order: the hub, then an inbox. The table's lock must not be taken while either is held.
 #[derive(Default)]
@@ -50,7 +51,8 @@ pub(crate) struct WatchHub {
 #[derive(Default)]
 struct HubState {
     index: IntervalTree<Arc<WatchInbox>>,
-    /// Number of the last change that was offered to the inboxes.
+    /// Number of the last change that was taken from the feed and passed to the queues (*inboxes*)
+    /// of its watchers.
     dispatched: u64,
     /// True once the [`dispatch`] task has been started.
     running: bool,
@@ -91,8 +93,8 @@ impl WatchHub {
     /// inboxes, because this inbox has missed them.
     pub(crate) fn join(&self, inbox: &WatchInbox, read: u64) {
         let state = self.state.lock();
-        // If later changes were already dispatched, this inbox has missed them. The watcher then
-        // stays behind, and reads the feed once more.
+        // If later changes were already passed to the inboxes, this inbox has missed them. The
+        // watcher must then read the feed itself once more.
         if read >= state.dispatched {
             let mut waiting = inbox.state.lock();
             waiting.behind = false;
@@ -103,9 +105,9 @@ impl WatchHub {
     /// Returns the number of the change up to which a watcher has taken everything in its key
     /// range. `read` is the last change that it has taken.
     ///
-    /// For example, the watcher has taken change 10, and the hub has dispatched 11 to 15.
-    /// If the inbox is empty and the watcher is not behind, those five concerned other keys, so
-    /// the result is 15. Otherwise it is 10.
+    /// For example, the watcher has taken change 10, and the hub has passed 11 to 15 to the inboxes
+    /// of their watchers. If this watcher's inbox is empty and has not missed any change, those
+    /// five concerned other keys, so the result is 15. Otherwise it is 10.
     pub(crate) fn delivered_up_to(&self, inbox: &WatchInbox, read: u64) -> u64 {
         let state = self.state.lock();
         if inbox.is_caught_up() { read.max(state.dispatched) } else { read }
@@ -128,7 +130,8 @@ impl WatchHub {
         }
     }
 
-    /// Dispatches one batch of changes to the inboxes. Returns false if there were none.
+    /// Copies one batch of changes from the feed to the queues (*inboxes*) of the watchers of their
+    /// keys. Returns false if there were no changes.
     fn dispatch_some(&self, table: &RawTable) -> bool {
         let from = self.state.lock().dispatched;
         // Reading the feed takes the table's lock, so the hub's lock must not be held here.
@@ -160,7 +163,8 @@ impl WatchHub {
     }
 }
 
-/// The hub's task. It dispatches changes until the node stops or the table is dropped.
+/// The task that copies a table's changes from its feed to the queues of the watchers, until the
+/// node stops or the table is dropped.
 async fn dispatch(table: RawTable) {
     let mut is_trimmed = true;
     loop {
@@ -194,7 +198,8 @@ struct InboxContent {
     /// Number of the last change that the watcher has read from the feed. Changes up to it are not
     /// put into the inbox.
     after: u64,
-    /// True while the watcher reads the feed itself.
+    /// True while the inbox gets no changes, for example because it was full. The watcher then
+    /// reads the feed itself until it has caught up.
     behind: bool,
     waker: Option<Waker>,
 }
@@ -202,7 +207,8 @@ struct InboxContent {
 /// Result of checking an inbox.
 pub(crate) enum InboxStatus {
     Changes(VecDeque<Arc<KeyChange>>),
-    /// The inbox is empty, and the watcher must read the feed.
+    /// The inbox is empty, but has missed changes. The watcher must read those from the feed
+    /// itself.
     Behind,
     /// The inbox is empty, and the watcher will be woken.
     Empty,
@@ -366,9 +372,10 @@ fn edge(bound: Bound<Vec<u8>>, is_lower: bool) -> Option<Vec<u8>> {
     }
 }
 
-/// Converts a bound like [`edge`], for a bag. A bag stores each value of a key under a *composite
-/// key*, which sorts by the key first and then by the value. The edge therefore lies before or
-/// after all composite keys of the bound's key.
+/// Converts a bound to the edge of a half-open range like [`edge`], but for a bag, in which a key
+/// has several values. A bag stores each value of a key under a *composite key*, which sorts by the
+/// key first and then by the value. The edge therefore lies before or after all composite keys of
+/// the bound's key.
 fn edge_of_bag(bound: Bound<Vec<u8>>, is_lower: bool) -> Option<Vec<u8>> {
     let (key, with) = match bound {
         Bound::Unbounded => return None,

@@ -404,7 +404,7 @@ impl RawTable {
     }
 }
 
-/// The writes of bags.
+/// The writes of bags: tables in which a key has several values, called *objects*.
 impl RawTable {
     /// Adds `object` to the values of `key` in a bag, a table in which a key has any number of
     /// distinct values (*objects*). Equal objects are stored once. Adding an object that already
@@ -430,9 +430,9 @@ impl RawTable {
         self.put_record(&composite, value, expires)
     }
 
-    /// Adds several pairs of key and object in their order, and takes the lock only once. If one
-    /// cannot be added, none is. Unlike [`RawTable::insert_object`], this does not check their
-    /// encoding.
+    /// Adds several values (*objects*) to the keys of a bag, in their order, and takes the lock
+    /// only once. If one pair of key and object cannot be added, none is. Unlike
+    /// [`RawTable::insert_object`], this does not check their encoding.
     pub fn add_many<'o>(
         &self,
         objects: impl Iterator<Item = (&'o [u8], &'o [u8])>,
@@ -505,7 +505,8 @@ pub struct WriteRequest<'a, F, R> {
     /// reads and writes to the leader. It may be called repeatedly.
     run: F,
     /// False if `run` must not run under the table's lock. `submit` then does not try to commit the
-    /// write directly on this node, but forwards or proposes it.
+    /// write directly on this node, but sends the write, or the reads and writes that `run` has
+    /// made without the lock, to the leader.
     may_run_locally: bool,
     /// The same write as a message that can be forwarded to the leader. `None` for a closure, which
     /// cannot be sent.
@@ -639,7 +640,9 @@ impl RawTable {
         }
     }
 
-    /// Returns where a write with this `order` would run now. The result may be stale at once.
+    /// Returns where a write would run now: on this thread, or in the leader's queue. `order` says
+    /// whether the write needs the leader even in an `eventual` table. The result may be stale at
+    /// once.
     #[inline]
     pub fn route(&self, order: Order) -> Route {
         self.state.access.route(self.rules(), order)
@@ -739,8 +742,8 @@ impl TransactionBatch<'_> {
         if locking == Locking::EditInPlace && !rules.has_function {
             let was_locked = self.is_locked();
             return self.with_writer(|writer| {
-                // If the batch already had the lock, `route` is still current, and `transact` makes
-                // the remaining checks.
+                // If the batch already had the lock, the decision that the write may run here
+                // (`route`) is still current, and `transact` makes the remaining checks.
                 if !was_locked && let Some(early_result) = admit(writer) {
                     return early_result;
                 }
@@ -822,9 +825,10 @@ impl RawTable {
         })
     }
 
-    /// The slow variant of [`RawTable::put_strings`], for a handle whose guard protects some
-    /// records from its writes: see [`RawTable::apply_guard`]. The fast path cannot check a guard,
-    /// so this uses a transaction.
+    /// The slow variant of [`RawTable::put_strings`], for a handle that cleans up after a node that
+    /// went down. Such a handle has a *guard*, which keeps it from changing that node's newer
+    /// records: see [`RawTable::apply_guard`]. The fast path cannot check a guard, so this uses a
+    /// transaction.
     #[cold]
     fn put_strings_guarded<'c>(
         &self,
@@ -842,7 +846,8 @@ impl RawTable {
         Ok(self.try_submit(Order::Table, run)?.0)
     }
 
-    /// Applies this handle's guard to a transaction, if the handle has one.
+    /// Keeps `transaction` from changing the records that this handle's *guard* protects, if the
+    /// handle has one.
     ///
     /// Suppose that node C goes down, and the application's hook deletes C's records. C may come
     /// back while the hook runs, and write new records. The hook therefore gets *guarded* handles,
@@ -886,9 +891,11 @@ enum ProposalReason {
     /// The write is a closure, which cannot be sent.
     Closure,
     /// The write comes from a callback that cleans up after a node that went down, and must leave
-    /// that node's newer records alone. Only this node's guard knows which records those are.
+    /// that node's newer records alone. Only this node knows which records those are, so the leader
+    /// cannot run the write.
     Guarded,
-    /// The application has not registered the procedure on the leader.
+    /// The write calls a function by its name (a *procedure*), and the application has not
+    /// registered that function on the leader.
     LeaderLacksProcedure,
     /// The write reads a key with concurrent values, which the application's conflict function must
     /// merge. The leader never calls that function for a request: see [`RawTable::serve`].
@@ -1042,8 +1049,9 @@ impl RawTable {
 // Step 3: run the write on this node, and have the leader validate and commit it.
 
 impl RawTable {
-    /// Proposes a write until the leader commits it. Each attempt runs the write on this node
-    /// without committing, and sends its reads and writes to the leader.
+    /// Runs the write on this node without committing it, and sends its reads and writes to the
+    /// leader as a *proposal*. The leader commits the writes if the keys that were read are
+    /// unchanged. Otherwise this tries again.
     ///
     /// Fails with [`Refused::Contended`] if other writers change the keys that it reads during
     /// every attempt, until the timeout.
@@ -1136,8 +1144,9 @@ impl RawTable {
     }
 }
 
-// The leader's side of forwarded and proposed writes. The leader's queue (`leader.rs`) calls
-// these methods for one request at a time.
+// The leader's side of the writes that are sent to it, either to execute (step 2) or to validate
+// and commit (step 3). The leader's queue (`leader.rs`) calls these methods for one request at a
+// time.
 
 /// A request that has reached the head of the leader's queue, with all that is needed to run it.
 pub(crate) struct Execution<'a> {
@@ -1182,8 +1191,9 @@ impl RawTable {
                     served
                 }
                 // The call needs the application's function for merging conflicts. After this
-                // refusal, the requester runs the call on its own replica and proposes the result.
-                // Short calls are handled in the same way.
+                // refusal, the requester runs the call on its own replica and sends its reads and
+                // writes for the leader to validate and commit. Short calls are handled in the same
+                // way.
                 Err(UnresolvedConflict) => {
                     Some(ServeResult::Reply(Reply::Refused(Refused::UnresolvedConflict)))
                 }
@@ -1584,7 +1594,8 @@ impl<'t> TransactionBatch<'t> {
         if self.rules.has_function {
             self.unlock();
         }
-        // Under the lock, the time is fixed, and the clock is read only to get the first seed.
+        // While the batch holds the lock, all its transactions use the same time. The clock is then
+        // read only once more, to seed the random numbers of the first read.
         if self.seed == 0 || !self.is_locked() && self.read_version != Some(version) {
             self.read_clock(version);
         }

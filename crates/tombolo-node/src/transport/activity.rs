@@ -101,8 +101,9 @@ impl LinkActivity {
         self.outstanding(&self.probe_sent).is_some()
     }
 
-    /// Subtracts a pause of this process from the peer's silence. The peer may have sent bytes
-    /// during the `paused` milliseconds, which this process could not read.
+    /// Moves the time of the peer's last bytes forward, after this process was suspended for
+    /// `paused` milliseconds. The peer may have sent bytes meanwhile, which this process could not
+    /// read, so that time must not count as the peer's silence.
     pub(crate) fn discount_pause(&self, paused: u64, now: Millis) {
         // `received` must not move into the future. Otherwise a peer that stops responding now
         // would be noticed too late.
@@ -122,8 +123,9 @@ impl LinkActivity {
         self.outstanding(&self.heartbeat_sent).map_or(0, |sent| now.since(sent))
     }
 
-    /// Fills in the fields of `sample` that describe the outstanding probe. Its age counts only up
-    /// to `read_until`, the time up to which this node has read its sockets.
+    /// Fills in the fields of `sample` that describe the unanswered *probe*, an extra ping for a
+    /// peer that seems late. Its age counts only up to `read_until`, the time up to which this node
+    /// has read its sockets.
     pub(crate) fn sample_probe(&self, sample: &mut LinkSample, read_until: Millis) {
         let round_trip = Some(self.shortest_round_trip.load(Relaxed)).filter(|it| *it < u64::MAX);
         sample.round_trip_allowance = 2 * round_trip.unwrap_or(0) / 1_000;
@@ -163,14 +165,15 @@ impl LinkActivity {
 /// slow connection.
 #[derive(Default)]
 pub(super) struct DataProbes {
-    /// The time at which the latest receipt arrived, in milliseconds of the monotonic clock.
+    /// The time at which the latest proof arrived that the peer reads the data connection, in
+    /// milliseconds of the monotonic clock.
     receipt: AtomicU64,
     history: Mutex<ProbeHistory>,
 }
 
 #[derive(Default)]
 struct ProbeHistory {
-    /// The time of the latest probe.
+    /// The time of the latest *probe*, a pair of pings that tests the data connection.
     sent: Millis,
     /// The milliseconds, up to the time `sent`, for which the probes have brought no proof that the
     /// peer reads the data connection.
@@ -193,9 +196,10 @@ impl DataProbes {
         self.receipt.store(now.0, Relaxed);
     }
 
-    /// Returns true if a data probe is due, and records it as sent. None is due if the previous
-    /// probe is less than one interval old. If the previous probe has failed, the time since then
-    /// is added to the result of [`DataProbes::stalled_for`].
+    /// Returns true if a *probe*, a pair of pings that tests the data connection, is due, and
+    /// records it as sent. None is due if the previous probe is less than one interval old. If the
+    /// previous probe has failed, the time since then is added to the result of
+    /// [`DataProbes::stalled_for`].
     pub(super) fn begin(
         &self,
         now: Millis,
@@ -221,18 +225,21 @@ impl DataProbes {
         true
     }
 
-    /// Forgets the failed probes, because one of the two nodes is busy.
+    /// Forgets that tests of the data connection have failed. Call this while one of the two nodes
+    /// is busy, because late replies then prove nothing.
     pub(super) fn reset(&self) {
         *self.history.lock() = ProbeHistory::default();
     }
 
-    /// Returns the milliseconds for which the probes have failed, in the worse direction.
+    /// Returns the milliseconds for which the tests of the data connection have failed, in the
+    /// worse of the two directions.
     pub(super) fn stalled_for(&self, received: LastReceived) -> u64 {
         self.stalls(&self.history.lock(), received).into_iter().flatten().max().unwrap_or(0)
     }
 
-    /// Returns the milliseconds for which the probes have failed: first towards the peer, then from
-    /// the peer. A direction is `None` if the latest probe has succeeded in it.
+    /// Returns the milliseconds for which the *probes*, which test the data connection, have
+    /// failed: first towards the peer, then from the peer. A direction is `None` if the latest
+    /// probe has succeeded in it.
     fn stalls(&self, history: &ProbeHistory, received: LastReceived) -> [Option<u64>; 2] {
         let receipt = Millis(self.receipt.load(Relaxed));
         [

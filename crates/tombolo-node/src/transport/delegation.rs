@@ -42,8 +42,8 @@ use tokio::sync::Notify;
 /// others.
 const MIN_DELEGATED_WAITERS: usize = 4;
 
-/// The writer that has claimed the next flush first yields, so that other tasks can add their
-/// writes. It yields at most this many times.
+/// A writer that has promised to write all queued ops to the sockets (to *flush*) first yields, so
+/// that other tasks can add their writes. It yields at most this many times.
 const MAX_YIELDS: usize = 8;
 
 /// The states of the watchdog, which does delegated jobs if the application fails to:
@@ -54,7 +54,8 @@ const IDLE: u8 = 0;
 const TIMING: u8 = 1;
 const NEEDED: u8 = 2;
 
-/// The value of `Delegation::claim` while no writer has promised to do the next flush.
+/// The value of `Delegation::claim` while no writer has promised to do the next flush, which writes
+/// the queued ops of all links to their sockets.
 const UNCLAIMED: usize = 0;
 
 /// Returns a number that no other running thread has, and that is not [`UNCLAIMED`].
@@ -72,12 +73,14 @@ pub(crate) type FlushJob = Box<dyn FnOnce() + Send>;
 #[derive(Default)]
 pub(crate) struct Delegation {
     /// True if the node has a thread of its own, and has not ended. It is cleared under the lock of
-    /// `unwoken`, so that no waiter is left there without a watchdog.
+    /// `unwoken`, so that no task is added there after [`Delegation::watch`], which would wake it
+    /// as a last resort, has ended.
     is_enabled: AtomicBool,
     /// The [number of the thread](thread_number) on which a writer has promised to flush all links,
     /// or [`UNCLAIMED`]. A claim is ended under the lock of `flush_jobs`.
     claim: AtomicUsize,
-    /// The jobs to run just before the promised flush.
+    /// The jobs to run just before the writer in `claim` writes the queued messages to the sockets,
+    /// as it has promised.
     ///
     /// Invariant: `flush_jobs` is empty while `claim` is [`UNCLAIMED`].
     flush_jobs: Mutex<Vec<FlushJob>>,
@@ -105,7 +108,8 @@ impl Delegation {
         self.is_enabled.load(Relaxed)
     }
 
-    /// Stops delegating, and does all pending jobs, because the watchdog ends with the node.
+    /// Stops leaving work to the application's threads, and does all such work that is pending. The
+    /// task that would otherwise step in ([`Delegation::watch`]) ends with the node.
     pub(super) fn end(&self) {
         let unwoken = self.unwoken.lock();
         self.is_enabled.store(false, Relaxed);
@@ -144,10 +148,10 @@ impl Delegation {
         waiters.into_iter().for_each(Waker::wake);
     }
 
-    /// Tries to make the caller responsible for the next flush of all links. Returns true on
-    /// success, and the caller must then call [`Delegation::end_claim`], and flush. Returns false
-    /// if another writer is responsible already, if the node has no thread of its own, or if it has
-    /// no peers.
+    /// Tries to make the caller responsible for the next *flush*, which writes the queued messages
+    /// of all links to their sockets. Returns true on success, and the caller must then call
+    /// [`Delegation::end_claim`], and flush. Returns false if another writer is responsible
+    /// already, if the node has no thread of its own, or if it has no peers.
     #[inline]
     pub(super) fn claim_flush(&self, has_peers: impl FnOnce() -> bool) -> bool {
         if !self.is_enabled() || !has_peers() {
@@ -164,8 +168,8 @@ impl Delegation {
     }
 
     /// Returns true if a writer has promised the next flush, so that the caller need not arrange a
-    /// flush of its ops. If that writer is on another thread, this starts the watchdog, in case
-    /// that thread blocks.
+    /// flush of its ops. If that writer is on another thread, this starts the watchdog
+    /// ([`Delegation::watch`]), which flushes if that thread blocks.
     #[inline]
     pub(super) fn rely_on_claim(&self) -> bool {
         let claim = self.claim.load(SeqCst);
@@ -185,7 +189,8 @@ impl Delegation {
     }
 
     /// Lets the other ready tasks write before the caller flushes. Yields until no further task has
-    /// written during one yield, or until the watchdog has run.
+    /// written during one yield, or until the *watchdog* ([`Delegation::watch`]) has run, which
+    /// does the flush if this writer is late.
     ///
     /// The watchdog is needed because Tokio wakes a task that yields only when the scheduler of its
     /// thread runs again. That never happens if a task blocks the thread on a write, for example
@@ -234,8 +239,9 @@ impl Delegation {
     /// Ends a writer's promise to flush: runs the jobs that wait for that flush, and makes later
     /// writers arrange a flush of their own. The caller must flush afterwards.
     pub(super) fn end_claim(&self) {
-        // Two passes. The first runs the jobs while the claim still stands, so that their writes do
-        // not wake the node's thread. The second runs the jobs that were added meanwhile.
+        // Two passes. The first runs the jobs while the writer's promise to flush still stands, so
+        // that their writes do not wake the node's thread. The second runs the jobs that were added
+        // meanwhile.
         for is_last in [false, true] {
             let mut waiting = self.flush_jobs.lock();
             if is_last {

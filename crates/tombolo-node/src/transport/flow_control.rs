@@ -33,18 +33,19 @@ use tombolo_core::SyncWindow;
 /// if the network path is too slow for it.
 const INITIAL_WINDOW: u64 = 128 * 1024;
 
-/// The smallest size of the window in bytes, for a very slow network path.
+/// The smallest size of the *window*, the bytes of sync data that may be in flight. It is meant for
+/// a very slow network path.
 const MIN_WINDOW: u64 = 16 * 1024;
 
-/// A small window is divided into this many sync chunks. With fewer and larger chunks, the network
-/// path would often be idle.
+/// If only few bytes of sync data may be in flight (a small *window*), they are divided into this
+/// many chunks. With fewer and larger chunks, the network path would often be idle.
 const PIECES_PER_WINDOW: u64 = 4;
 
-/// Bytes by which small sync responses together may exceed the window, so that they need not wait
-/// for a large sync.
+/// Bytes by which small sync responses together may exceed the limit on sync data in flight (the
+/// *window*), so that they need not wait for a large sync.
 const SMALL_RESPONSE_RESERVE: u64 = INITIAL_WINDOW;
 
-/// Largest size of the window, in bytes.
+/// The largest size of the *window*, the bytes of sync data that may be in flight.
 const MAX_WINDOW: u64 = 8 * 1024 * 1024;
 
 const MAX_GROWTH_STEPS: u32 = 6;
@@ -76,16 +77,18 @@ struct WindowState {
     /// The value of `sent` when the window was last full.
     full_at: u64,
     shrunk: Instant,
-    /// The time that the fastest piece ever took from its sending until the peer's report.
+    /// The time that the fastest sync message ever took from its sending until the peer reported it
+    /// as processed.
     round_trip: Duration,
-    /// The shortest time that a piece has taken from its sending until the peer's report, and the
-    /// moment since which that minimum is taken. See [`BASELINE_EXPIRY`].
+    /// The shortest time that a sync message has recently taken from its sending until the peer
+    /// reported it as processed, and the moment since which that minimum is taken. A slower message
+    /// has probably waited in a queue. See [`BASELINE_EXPIRY`].
     baseline: (Duration, Instant),
     /// The pieces that the peer has not processed yet, oldest first.
     pieces: VecDeque<SentPiece>,
 }
 
-/// A piece that the peer has not processed yet.
+/// One message of a sync response (a *piece*) that the peer has not processed yet.
 struct SentPiece {
     /// The value of [`WindowState::sent`] after the piece.
     end: u64,
@@ -113,8 +116,9 @@ impl Default for PieceWindow {
 }
 
 impl PieceWindow {
-    /// Returns whether the window is full, and the size for the next piece. Returns `None` if even
-    /// [`SMALL_RESPONSE_RESERVE`] is used up, so that no piece may be sent.
+    /// Returns whether the limit on sync data in flight (the *window*) is reached, and the size for
+    /// the next message of a sync response. Returns `None` if even [`SMALL_RESPONSE_RESERVE`] is
+    /// used up, so that no such message may be sent.
     pub(crate) fn window(&self) -> Option<SyncWindow> {
         let state = self.state.lock();
         let chunk_bytes = (state.window / PIECES_PER_WINDOW) as usize;
@@ -165,22 +169,25 @@ impl WindowState {
         self.sent.saturating_sub(self.processed)
     }
 
-    /// A single piece never fills the window, so that the sync of another table can always start.
+    /// Returns true if the limit on sync data in flight is reached. A single message never reaches
+    /// it, so that the sync of another table can always start.
     fn is_full(&self) -> bool {
         self.pieces.len() > 1 && self.in_flight() >= self.window + self.exempt
     }
 
-    /// Returns the extra delay above which a piece counts as having been queued.
+    /// Returns by how much a sync message may be slower than the fastest recent one. A slower
+    /// message is assumed to have waited in a queue on the network path.
     fn allowed_delay(&self) -> Duration {
         MIN_ALLOWED_DELAY.max(self.round_trip / 4)
     }
 
-    /// Records that a piece `took` this long from its sending until the peer's report. Returns the
-    /// baseline, which is the shortest such time of late.
+    /// Records that a sync message `took` this long from its sending until the peer reported it as
+    /// processed. Returns the *baseline*, which is the shortest such time of late.
     fn measure(&mut self, took: Duration) -> Duration {
         self.round_trip = took.min(self.round_trip);
         if self.baseline.1.elapsed() > BASELINE_EXPIRY && self.window <= INITIAL_WINDOW {
-            // If this piece has waited in a queue, shrink the window to drain the queue, as BBR's
+            // The baseline, the shortest recent delay, is about to be measured anew. If this
+            // message has waited in a queue, shrink the window to drain the queue, as BBR's
             // ProbeRTT does. Otherwise the wait would become part of the new baseline.
             if took.saturating_sub(self.baseline.0) > self.allowed_delay() {
                 self.window = MIN_WINDOW;
@@ -197,8 +204,9 @@ impl WindowState {
     fn adapt(&mut self, bytes: u64, newest: &SentPiece) {
         let took = newest.sent_at.elapsed();
         let baseline = self.measure(took);
-        // Ignore a piece that was sent before the baseline was last reset. It may have set the
-        // baseline itself, so comparing the two would never show a queue.
+        // Ignore a message that was sent before the baseline, the shortest recent delay, was last
+        // reset. That message may have set the baseline itself, so comparing the two would never
+        // show a queue.
         if newest.sent_at < self.baseline.1 {
             return;
         }
@@ -214,7 +222,8 @@ impl WindowState {
             self.window = (self.window / 8 * 7).max(INITIAL_WINDOW);
             self.shrunk = Instant::now();
         }
-        // Only a full window grows: otherwise the window was not the limit.
+        // Grow the window only if it was full. Otherwise it has not limited the sync, and nothing
+        // shows that the path can carry more.
         if !has_waited && self.window >= INITIAL_WINDOW && newest.end <= self.full_at {
             let max_steps = if took <= self.round_trip + allowed { MAX_GROWTH_STEPS } else { 1 };
             let steps =
@@ -224,8 +233,8 @@ impl WindowState {
     }
 
     /// Sizes the window for a slow network path, from the observation that `in_flight` bytes `took`
-    /// this long. The window becomes what the path carries in the `baseline` plus the allowed
-    /// delay, but at most [`INITIAL_WINDOW`].
+    /// this long. The window becomes what the path carries in the `baseline`, the shortest recent
+    /// delay, plus the allowed delay, but at most [`INITIAL_WINDOW`].
     fn follow_rate(&mut self, in_flight: u64, took: Duration, baseline: Duration) {
         let target = baseline + THIN_PATH_DELAY.max(self.round_trip / 2);
         let fitting = in_flight as f64 * target.div_duration_f64(took);

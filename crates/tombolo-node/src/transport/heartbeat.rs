@@ -79,9 +79,9 @@ impl HeartbeatThread {
             while task::block_for(timeouts.busy_interval(), &mut ended).is_none() {
                 let stalled = time_since(&last_tick);
                 beat(&mesh, &timeouts, stalled);
-                // After so long, the node no longer says that it is busy, and its peers treat it as
-                // frozen. Stop advancing `awake_until`, so that the node also stops acting as a
-                // leader.
+                // The node's tasks have not run for so long that the node may hang. It no longer
+                // tells its peers that it is merely busy, so they treat it as frozen. Stop
+                // advancing `awake_until`, so that the node also stops acting as a leader.
                 if stalled >= MAX_BUSY_TIME {
                     continue;
                 }
@@ -147,11 +147,13 @@ fn wait_for_peers(
     mesh.awake_until.store(ends.plus(millis(timeouts.longest_stall())).0, Relaxed);
 }
 
-/// Sends `Busy` to all peers if the node is busy. `stalled` is the time since its last tick.
+/// Tells all peers that this node is alive but will reply late (`Busy`), if that is the case.
+/// `stalled` is the time since the node's tasks last showed that they run.
 fn beat(mesh: &Mesh, timeouts: &LivenessTimeouts, stalled: Duration) {
     let links = mesh.links();
-    // On a runtime with several threads, the ticks continue while a link's reader waits for a
-    // table. So a reader that has been applying data for long also makes the node busy.
+    // On a runtime with several threads, the node's periodic task keeps running while a link's
+    // reader waits for a table, so `stalled` stays small. Therefore a reader that has been applying
+    // data for long also makes the node count as busy.
     let applying = links.iter().filter(|link| link.is_applying());
     let applying_for = applying.map(|link| link.activity().data_silent_for(monotonic()));
     let longest = applying_for.map(Duration::from_millis).fold(stalled, Duration::max);
@@ -168,7 +170,9 @@ fn beat(mesh: &Mesh, timeouts: &LivenessTimeouts, stalled: Duration) {
     }
 }
 
-/// The pauses of this process. All times are those of the monotonic clock.
+/// Detects *pauses*, in which this entire process was suspended and may have missed writes, and
+/// tracks whether the node has fetched those writes since. All times are those of the monotonic
+/// clock.
 pub(crate) struct Pauses {
     /// The deadline for the next sign that the process is running. Once it has passed, the node is
     /// *behind*: it was paused, and may have missed writes. Each sign advances the deadline. It is
@@ -177,8 +181,8 @@ pub(crate) struct Pauses {
     /// A client's request that the server read before this time may have waited in its socket
     /// through an earlier pause.
     old_before: AtomicU64,
-    /// The longest pause in milliseconds after which the node need not catch up, because its peers'
-    /// writers have still waited for it.
+    /// The longest suspension of this process, in milliseconds, after which the node has missed no
+    /// acknowledged write, because the writers on its peers have still waited for it.
     longest_unnoticed: AtomicU64,
     state: Mutex<PauseState>,
     woken: Notify,
@@ -189,10 +193,11 @@ pub(crate) struct Pauses {
 struct PauseState {
     /// The time by which [`Pauses::note_alive`] must be called again. `None` before the first call.
     due: Option<Millis>,
-    /// End of the latest pause, until the node has caught up.
+    /// The time at which the process last resumed from a suspension. `None` once the node has
+    /// fetched the writes that it missed.
     woken: Option<Millis>,
-    /// The peers whose links have ended since the last call of [`Pauses::note_alive`] before the
-    /// pause.
+    /// The peers whose links have ended during or after the suspension, or just before it: since
+    /// the last call of [`Pauses::note_alive`] that preceded it.
     lost: BTreeSet<Incarnation>,
     has_ended: bool,
 }
@@ -211,7 +216,8 @@ impl Default for Pauses {
 }
 
 impl Pauses {
-    /// Returns true if the process has paused, and the node has not caught up since.
+    /// Returns true if the process was suspended, and the node has not yet fetched the writes that
+    /// it may have missed.
     #[inline]
     pub(crate) fn is_behind(&self, now: Millis) -> bool {
         now.0 > self.current_until.load(Acquire)
@@ -224,8 +230,8 @@ impl Pauses {
         self.is_behind(now) || found.0 < self.old_before.load(Acquire)
     }
 
-    /// Returns the longest pause in milliseconds after which the node need not catch up before it
-    /// serves clients.
+    /// Returns the longest suspension of this process, in milliseconds, after which the node may
+    /// serve clients at once, without first fetching missed writes.
     #[inline]
     pub(crate) fn longest_unnoticed(&self) -> u64 {
         self.longest_unnoticed.load(Acquire)
@@ -247,7 +253,9 @@ impl Pauses {
         self.publish(&mut state);
     }
 
-    /// Updates `current_until` from `state`.
+    /// Copies the deadline for the next [`Pauses::note_alive`] from `state` to `current_until`,
+    /// where it can be read without the lock. Stores 0 instead while the node has yet to fetch
+    /// missed writes.
     fn publish(&self, state: &mut PauseState) {
         let until = state.due.filter(|_| state.woken.is_none());
         self.current_until.store(until.map_or(0, |until| until.0), Release);
@@ -266,8 +274,8 @@ impl Pauses {
         self.state.lock().lost.clone()
     }
 
-    /// Waits until the node has to catch up, and returns the end of the latest pause. Only one task
-    /// may wait.
+    /// Waits until the process has resumed from a suspension, so that the node has to fetch missed
+    /// writes. Returns the time at which it last resumed. Only one task may wait.
     pub(crate) async fn woken(&self) -> Millis {
         loop {
             if let Some(woken) = self.state.lock().woken {
@@ -281,7 +289,8 @@ impl Pauses {
     /// `woken`. If there was a further pause meanwhile, [`Pauses::is_behind`] stays true.
     pub(crate) fn note_caught_up(&self, woken: Millis, now: Millis) {
         let mut state = self.state.lock();
-        // An overdue sign of life means a further pause, which `note_alive` has yet to record.
+        // If the next call of `note_alive` is overdue, the process was suspended again, and that
+        // call has yet to record it.
         if state.woken != Some(woken) || state.due.is_none_or(|due| now > due) {
             return;
         }
@@ -294,8 +303,9 @@ impl Pauses {
         self.caught_up.notify_waiters();
     }
 
-    /// Returns a future that resolves the next time that the node catches up. It registers at this
-    /// call, so a notification before its first poll is not missed.
+    /// Returns a future that resolves the next time that the node has fetched the writes which it
+    /// missed while it was suspended. It registers at this call, so a notification before its first
+    /// poll is not missed.
     pub(crate) fn caught_up(&self) -> impl Future<Output = ()> {
         self.caught_up.notified()
     }

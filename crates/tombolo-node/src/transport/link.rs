@@ -117,7 +117,8 @@ pub(crate) struct Link {
     piece_window: PieceWindow,
     /// Pending requests of either node to read the other node's copy of a table.
     dumps: LinkDumps,
-    /// The tables for which each of the two nodes has a conflict function.
+    /// The tables for which each of the two nodes has the *conflict function*, the application's
+    /// code that merges siblings.
     functions: LinkFunctions,
     /// The callers of [`Link::ping_control`] that wait for a pong, each with the time of its ping.
     pong_waiters: Mutex<Vec<(u64, oneshot::Sender<()>)>>,
@@ -850,7 +851,8 @@ impl LinkDumps {
     }
 }
 
-/// The tables for which each end of a link has the conflict function.
+/// The tables for which each end of a link has the *conflict function*, the application's code that
+/// merges siblings.
 ///
 /// Both lists start empty on each new link, so a cluster without conflict functions sends nothing.
 #[derive(Default)]

@@ -65,8 +65,9 @@ use tombolo_io::timer;
 use tombolo_wire::OpsEncoder;
 use writer::{FlushResult, Packet};
 
-/// The fewest queued writes that cause an early flush (see [`WaiterPeak`]) if a flush is promised
-/// anyway, for example by a [`FlushClaim`].
+/// If many writers wait together, the node writes the queued ops to the sockets (*flushes*) as soon
+/// as half of the writers have written: see [`WaiterPeak`]. If a flush will come soon anyway, for
+/// example from a [`FlushClaim`], such an early flush also needs at least this many queued writes.
 const MIN_CLAIMED_FLUSH: usize = 64;
 
 /// The number of writers that must wait together before the node flushes early, when half of them
@@ -74,9 +75,10 @@ const MIN_CLAIMED_FLUSH: usize = 64;
 /// gains.
 const MIN_SPLIT_WAITERS: usize = 16;
 
-/// The flusher task *lingers*, that is, collects ops for [`LINGER_INTERVAL`] before its next flush,
-/// only after a flush of at least this many writes. So the writes of an application that writes now
-/// and then are not delayed.
+/// If nobody waits for the ops, the task that writes them to the sockets may *linger*: it collects
+/// ops for [`LINGER_INTERVAL`] before it sends again. It does so only after it has sent at least
+/// this many writes at once. So the writes of an application that writes now and then are not
+/// delayed.
 const MIN_LINGERING_FLUSH: usize = 4;
 
 /// The links of this node that are up, and the state that schedules their flushes.
@@ -85,9 +87,11 @@ const MIN_LINGERING_FLUSH: usize = 4;
 #[derive(Default)]
 pub(crate) struct Mesh {
     links: ArcSwap<Vec<Arc<Link>>>,
-    /// True from the call that wakes the flusher task until that task begins its flush.
+    /// True from the call that wakes the *flusher task*, which writes the queued messages to the
+    /// sockets, until that task begins to write.
     scheduled: AtomicBool,
-    /// True while the flusher task will flush after [`LINGER_INTERVAL`], even if nobody wakes it.
+    /// True while the task that writes the queued messages to the sockets is collecting ops. It
+    /// then writes after [`LINGER_INTERVAL`], even if nobody wakes it.
     is_lingering: AtomicBool,
     wake: Notify,
     /// Counts the writers that wait for peers, to decide when an early flush pays off.
@@ -221,8 +225,8 @@ impl Mesh {
         self.links.store(Arc::new(links));
     }
 
-    /// Schedules a flush of all queues for when the other ready tasks have run, so that their
-    /// writes share a system call.
+    /// Arranges for all send queues to be written to their sockets (*flushed*) once the other ready
+    /// tasks have run, so that their writes share a system call.
     ///
     /// If a link [has enough queued](Link::is_due) to be worth a system call, this flushes at once.
     /// The peers then work while the local writers continue.
@@ -230,16 +234,17 @@ impl Mesh {
         self.schedule_flush_unless(false);
     }
 
-    /// Like [`Mesh::schedule_flush`], for the ops of a write. Does not wake the flusher task if a
-    /// flush will come soon anyway: from that task's timer, or from a writer that has a
-    /// [`FlushClaim`].
+    /// Like [`Mesh::schedule_flush`], for the ops of a write. Does not wake the task that writes to
+    /// the sockets if the ops will be sent soon anyway: when that task's timer fires, or by a
+    /// writer that has promised to send them ([`FlushClaim`]).
     pub(crate) fn schedule_flush_of_ops(&self) {
         let is_claimed = self.delegation.rely_on_claim();
         self.schedule_flush_unless(is_claimed || self.is_lingering.load(Ordering::Acquire));
     }
 
-    /// Call this when a writer begins to wait for acknowledgements. If the flusher task is holding
-    /// ops back to collect a larger batch, this makes it flush without that delay.
+    /// Call this when a writer begins to wait for acknowledgements. If the task that writes to the
+    /// sockets is holding ops back to collect a larger batch, this makes it send them without that
+    /// delay.
     #[inline]
     pub(crate) fn end_lingering(&self) {
         if self.is_lingering.load(Ordering::Acquire) {
@@ -247,8 +252,9 @@ impl Mesh {
         }
     }
 
-    /// Makes the caller responsible for the next flush, which saves waking the node's thread (see
-    /// [`delegation`]). Call this before a write that will wait for acknowledgements.
+    /// Makes the caller responsible for the next write of the queued ops to the sockets (the
+    /// *flush*). That saves waking the node's thread (see [`delegation`]). Call this before a write
+    /// that will wait for acknowledgements.
     ///
     /// Returns `None` if another writer is responsible already, or if the node has no thread of its
     /// own or no peers.
@@ -370,8 +376,8 @@ impl Mesh {
         }
     }
 
-    /// Runs the [`delegation`] watchdog, which flushes if an application thread fails to. Never
-    /// returns.
+    /// Runs the task that writes the queued ops to the sockets if an application thread has
+    /// promised to do so, but is late: see [`delegation`]. Never returns.
     pub(crate) async fn run_watchdog<F: Future>(&self, sleep: impl Fn(Duration) -> F) {
         self.delegation.watch(sleep, || self.flush()).await;
     }
@@ -413,8 +419,9 @@ impl Mesh {
     }
 }
 
-/// A writer's promise to flush all links. Other writers rely on the promise, and do not wake the
-/// node's thread for their own ops. Dropping the claim flushes.
+/// A writer's promise to *flush*: to write the queued messages of all links to their sockets. Other
+/// writers rely on the promise, and do not wake the node's thread for their own ops. Dropping the
+/// claim flushes.
 pub struct FlushClaim<'a>(&'a Mesh);
 
 impl FlushClaim<'_> {
@@ -492,7 +499,8 @@ impl WaiterPeak {
         self.now.load(Relaxed).max(self.before.load(Relaxed))
     }
 
-    /// Returns half the peak number of waiters, or `None` if they are too few to split.
+    /// Returns half the recent peak number of waiting writers. Once that many writes are queued,
+    /// they are sent at once. `None` if so few writers wait that this does not pay.
     pub(crate) fn half(&self) -> Option<usize> {
         let peak = self.peak();
         (peak >= MIN_SPLIT_WAITERS).then_some(peak.div_ceil(2))

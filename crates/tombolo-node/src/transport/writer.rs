@@ -68,7 +68,8 @@ use tombolo_wire::{Fragment, LARGE_PACKET, packet_size};
 /// Unsent bytes that the socket of the data connection may buffer (`TCP_NOTSENT_LOWAT`).
 const MAX_UNSENT: u32 = 64 * 1024;
 
-/// Largest [`BatchSize`] in bytes.
+/// The most bytes that are taken from the send queue at once for writing to the socket: see
+/// [`BatchSize`].
 const MAX_BATCH: usize = 256 * 1024;
 
 /// Once this many bytes of one table wait in the queue, no further chunk of its sync is queued. The
@@ -91,11 +92,13 @@ const OPS_LIMIT: usize = 8 * 1024 * 1024;
 /// peer stays far below this limit.
 const UNDROPPABLE_LIMIT: usize = 128 * 1024 * 1024;
 
-/// The bytes that a flow may always send when its turn comes, before the next flow is served. A
-/// packet up to this size is never cut into fragments.
+/// The send queue has sub-queues (*flows*), such as one for the ops of each table, which take
+/// turns. A flow may always send this many bytes in its turn. A packet up to this size is never cut
+/// into fragments.
 pub(crate) const MIN_TURN: usize = 16 * 1024;
 
-/// Largest fragment in bytes. It fits into the receiver's usual input buffer.
+/// A large packet is sent in parts (*fragments*), so that other packets can pass between them. This
+/// is the largest fragment in bytes. It fits into the receiver's usual input buffer.
 const MAX_FRAGMENT: usize = 32 * 1024;
 
 /// The number of pongs that may wait behind ops. A further pong replaces the newest waiting pong.
@@ -282,7 +285,8 @@ impl ConnectionWriter {
         self.queued.load(Relaxed) + self.in_out_buffer.load(Relaxed)
     }
 
-    /// Returns the number of pushes that wait for a flush.
+    /// Returns the number of packets, such as writes and requests, that were queued and wait to be
+    /// written to the socket.
     pub(crate) fn waiting_entries(&self) -> usize {
         self.queued_entries.load(Relaxed)
     }
@@ -488,7 +492,8 @@ impl ConnectionWriter {
 #[derive(Default)]
 struct WriterQueue {
     packets: SendQueue,
-    /// Number of pushes since a flush last took a batch. Each stands for a write or a request.
+    /// Number of packets that were queued since bytes were last taken out for the socket. Each
+    /// stands for a write or a request.
     entries: usize,
     /// The value of [`ConnectionWriter::written`] at the last call of
     /// [`ConnectionWriter::shrink_if_quiet`].
@@ -527,7 +532,8 @@ struct OutBuffer {
     /// Bytes that are neither written nor encrypted yet.
     packets: PacketBuffer,
     sealing: Option<Ciphertext>,
-    /// `None` if each flush takes the entire queue, so that no packet is fragmented.
+    /// `None` if the entire queue is taken out for the socket at once, so that no packet has to be
+    /// cut into fragments.
     batch_size: Option<BatchSize>,
 }
 
@@ -573,7 +579,8 @@ impl OutBuffer {
 /// The flows take turns on the connection.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum FlowId {
-    /// The ops, requests and replies of a table. Only these flows are dropped in an overflow.
+    /// The ops, requests and replies of a table. If the send queue is full, only this kind of flow
+    /// loses its packets.
     Ops(TableId),
     /// The chunks and the end of a sync response.
     Sync(TableId),
@@ -596,15 +603,16 @@ pub(crate) enum FlowId {
 pub(crate) struct OpsStats {
     /// Number of records that were queued, including dropped ones.
     pub(crate) queued: u64,
-    /// Number of overflows.
+    /// Number of times that the queue was full, and dropped a table's waiting ops.
     pub(crate) overflows: u64,
 }
 
-/// The waiting packets of one flow.
+/// The waiting packets of one *flow*: a first-in first-out part of the send queue, such as the ops
+/// of one table. The flows take turns on the connection.
 #[derive(Default)]
 struct Flow {
-    /// The unsent rest of the packet that is being fragmented. An overflow never drops it, because
-    /// the peer already has the beginning.
+    /// The unsent rest of a large packet that is being sent in several parts (*fragments*). It is
+    /// not dropped when the queue is full, because the peer already has the beginning.
     rest: Bytes,
     /// The id in the fragments of `rest`, by which the peer reassembles the packet.
     rest_number: u64,
@@ -618,7 +626,8 @@ struct Flow {
     /// offset that has been sent never looks unsent again, although an empty flow is removed and
     /// later created again.
     end: u64,
-    /// Only for the flow of a sync: the offset up to which the ops of its table must be sent first.
+    /// Only if this flow has the chunks of a sync: they must follow the earlier ops of their table.
+    /// This is the offset, in the flow of those ops, up to which the ops must be sent first.
     after_ops: u64,
     /// True if the queue was full, and has dropped this flow's packets. New packets of the flow are
     /// dropped too, until the flow has had its last turn and is removed.
@@ -630,7 +639,8 @@ impl Flow {
         self.rest.len() + self.packets.len()
     }
 
-    /// Moves up to `share` bytes to `out`. `fragmented` counts the packets that had to be cut.
+    /// Moves up to `share` bytes to `out`. A packet that is longer is cut into fragments, and
+    /// continues in the next turn. `fragmented` counts the packets that had to be cut.
     fn take_turn(&mut self, share: usize, fragmented: &mut u64, out: &mut PacketBuffer) {
         if self.rest.is_empty() {
             if self.packets.len() <= share {
@@ -658,8 +668,9 @@ struct WaitingPong {
     after_ops: Vec<(TableId, u64)>,
 }
 
-/// The round-robin order of the flows. `new` has the flows that have not had a turn yet, and
-/// `backlogged` the others. The two lists alternate, so that neither can starve the other.
+/// The round-robin order in which the sub-queues (*flows*) of a connection may send. `new` has the
+/// flows that have not had a turn yet, and `backlogged` the others. The two lists alternate, so
+/// that neither can starve the other.
 #[derive(Default)]
 struct FlowSchedule {
     new: VecDeque<FlowId>,
@@ -688,7 +699,8 @@ struct SendQueue {
     pushed: u64,
     /// Bytes that wait in all flows.
     flow_bytes: usize,
-    /// The bytes that an overflow can drop: the complete packets in the flows of ops.
+    /// The bytes that can be dropped if the queue is full: the packets of ops of which nothing was
+    /// sent yet.
     ///
     /// Invariant: `droppable_bytes <= flow_bytes`.
     droppable_bytes: usize,
@@ -707,8 +719,9 @@ struct SendQueue {
 
 /// Queueing.
 impl SendQueue {
-    /// Queues a packet that must not be dropped. It waits in `flow`, or with `None` leaves ahead of
-    /// all flows. Returns the length of its frame, or `None` if [`UNDROPPABLE_LIMIT`] is exceeded.
+    /// Queues a packet that must not be dropped. It waits in the sub-queue `flow`, which takes
+    /// turns with the others. With `None`, it leaves ahead of all sub-queues. Returns the length of
+    /// its frame, or `None` if [`UNDROPPABLE_LIMIT`] is exceeded.
     fn push(&mut self, flow: Option<FlowId>, encode: impl FnOnce(&mut Vec<u8>)) -> Option<usize> {
         debug_assert!(!matches!(flow, Some(FlowId::Ops(_))), "ops go through `push_ops`");
         if self.exceeds_undroppable(UNDROPPABLE_LIMIT + self.allowance()) {
@@ -804,9 +817,9 @@ impl SendQueue {
 
 /// Sending.
 impl SendQueue {
-    /// Moves the next bytes to send to `out`: all packets that belong to no flow, and about
-    /// `budget` bytes of the flows. If nothing is moved, the queue [is empty](SendQueue::is_empty)
-    /// afterwards.
+    /// Moves the next bytes to send to `out`: all packets that have precedence, such as
+    /// acknowledgements, and about `budget` bytes from the sub-queues (*flows*) that take turns. If
+    /// nothing is moved, the queue [is empty](SendQueue::is_empty) afterwards.
     fn fill(&mut self, out: &mut PacketBuffer, budget: usize) {
         out.append(&mut self.messages);
         let mut left = budget;
@@ -826,7 +839,9 @@ impl SendQueue {
         }
     }
 
-    /// Gives a flow its turn, and returns the number of bytes that have left the flow.
+    /// Lets the sub-queue `id` move up to `share` bytes to `out`, and returns the number of bytes
+    /// that have left the sub-queue. A sync sends nothing while earlier ops of its table still
+    /// wait.
     fn serve(&mut self, id: FlowId, share: usize, out: &mut PacketBuffer) -> usize {
         if let FlowId::Sync(table) = id
             && !self.have_ops_passed(table, self.flows[&id].after_ops)
