@@ -19,7 +19,7 @@
 //! | `encoding`, `memory`, `callback` | stored formats, memory limits, the application's hooks |
 //! | `transport` | encrypted connections to a peer, send queues, flow control |
 //! | `table` | [`RawTable`]: reads, the write path, watches |
-//! | `leader`, `pubsub` | the order of requests on a leader; publish and subscribe |
+//! | `sequencer`, `pubsub` | the order of requests on a leader; publish and subscribe |
 //! | `registry`, `node_machine`, `links`, `membership` | the state that the engine owns |
 //! | `engine` | the tasks that feed events to the state machines and carry out their effects |
 //! | `persistence`, `strict`, `status_report` | snapshots, tables on Raft, the node's [`Status`] |
@@ -39,7 +39,6 @@ mod error;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod handle;
-mod leader;
 mod lifecycle;
 mod links;
 mod membership;
@@ -52,6 +51,7 @@ mod protocol_tests;
 mod pubsub;
 mod registry;
 mod scheduling;
+mod sequencer;
 mod status_report;
 #[cfg_attr(not(feature = "strict"), path = "strict/disabled.rs")]
 mod strict;

@@ -1,7 +1,7 @@
 //! The state of the Redis clients of a simulated database, and the history of their writes that the
 //! checks in `database/` use.
 
-use crate::model::{Applied, Command, Content, History, StreamHistory};
+use crate::reference::{Applied, Command, Content, History, StreamHistory};
 use crate::stream_clients::StreamClients;
 use crate::workload::Workload;
 use std::collections::BTreeMap;

@@ -4,7 +4,7 @@
 //! example, most ids that it names are those of existing entries. Each schedule enables only some
 //! kinds of command; [`KINDS`] explains why.
 
-use crate::model::{Command, Stream, StreamId, Streams};
+use crate::reference::{Command, Stream, StreamId, Streams};
 use crate::rng::Rng;
 
 /// The names of the consumer groups, the more frequent one first.

@@ -4,7 +4,7 @@
 //! a node shows tells which writes it consists of. For example, a counter with the value 10 has
 //! received the increments 2 and 8, and lacks the increment 4.
 
-use crate::model::{Command, Type};
+use crate::reference::{Command, Type};
 use crate::rng::Rng;
 
 /// Number of different amounts of increments. Numbers that clients set are multiples of the next

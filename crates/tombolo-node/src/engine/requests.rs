@@ -45,8 +45,8 @@
 use super::Engine;
 use crate::acknowledgement::{Ack, AckTimeout, Receipt};
 use crate::clock::monotonic;
-use crate::leader::{Backend, Job, JobBatch, Sequencer};
 use crate::registry::RegistryHost;
+use crate::sequencer::{Backend, Job, JobBatch, Sequencer};
 use crate::table::acks::DeferredReply;
 use crate::table::forwarding::{Caller, SharedRequest, SingleRequest, UnsentRequest};
 use crate::table::{Execution, RawTable};

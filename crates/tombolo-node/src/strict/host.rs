@@ -35,9 +35,9 @@ use super::state::{
 use crate::clock::now;
 use crate::engine::Engine;
 use crate::error::{StartError, StopReason};
-use crate::leader::Job;
 use crate::links::StrictEndpoint;
 use crate::registry::RegistryHost;
+use crate::sequencer::Job;
 use crate::table::RawTable;
 use crate::table::backend::TableBackend;
 use crate::transport::link::Link;

@@ -30,7 +30,7 @@ use super::state::{
     executed_reply,
 };
 use super::timeline::TimeReport;
-use crate::leader::{Backend, Job, JobBatch, Sequencer};
+use crate::sequencer::{Backend, Job, JobBatch, Sequencer};
 use crate::table::{Execution, RawTable};
 use crate::timeouts::{
     MAX_BARRIER_LAG_MILLIS, RESERVATION_TTL, STRICT_EXPIRY_INTERVAL, STRICT_TICK,

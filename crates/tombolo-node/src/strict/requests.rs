@@ -49,8 +49,8 @@
 use super::catalog::{CatalogChange, CatalogView, ChangeError, ChangeResult, LoggedTable};
 use super::state::{Strict, StrictMessage, encode, executed_reply};
 use crate::error::{CatalogError, WriteError};
-use crate::leader::Job;
 use crate::pubsub::Subscriber;
+use crate::sequencer::Job;
 use crate::table::RawTable;
 use crate::timeouts::{
     CATALOG_PROPAGATION_TIMEOUT, RESERVATION_CONFIRM_TIMEOUT, SERVING_ANNOUNCEMENT_DELAY,

@@ -15,7 +15,7 @@ use super::catalog::{Catalog, VisibleCatalog};
 use super::timeline::{ClockReadings, TimeReport, Timeline};
 use crate::clock::{monotonic, now, wall};
 use crate::engine::Engine;
-use crate::leader::Sequencer;
+use crate::sequencer::Sequencer;
 use crate::table::RawTable;
 use arc_swap::ArcSwapOption;
 use parking_lot::{Mutex, MutexGuard};

@@ -211,7 +211,7 @@ impl SharedRequest {
     }
 }
 
-/// A task on this node that has registered with `Callers::join` (`leader.rs`) for the reply to
+/// A task on this node that has registered with `Callers::join` (`sequencer.rs`) for the reply to
 /// a request. It must go on to `Callers::wait`, or call `Callers::leave`.
 pub(crate) struct Caller<N> {
     pub(crate) id: RequestId,

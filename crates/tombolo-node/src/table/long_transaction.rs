@@ -4,7 +4,7 @@
 //! a transaction runs on its own thread with a [`Meter`], which calls the [`TransactionSupervisor`]
 //! at intervals. The supervisor charges the thread's allocations to the node's memory budget for
 //! clients, and halts the transaction if the budget is used up. Each call also counts as progress
-//! in [`JobProgress`], which the leader's queue (`leader.rs`) polls to detect a request, or
+//! in [`JobProgress`], which the leader's queue (`sequencer.rs`) polls to detect a request, or
 //! *job*, that hangs.
 //!
 //! Removing data needs temporary memory too, and a user must still be able to delete data when

@@ -38,7 +38,7 @@
 //! succeeds, and the leader commits through the Raft log (`strict/leader.rs`) instead of `serve`.
 //! The protocols are rule "Local writes" and rule "Requests to the leader".
 //!
-//! The *sequencer* (`leader.rs`) is the leader's queue: it executes the requests of a table one
+//! The *sequencer* (`sequencer.rs`) is the leader's queue: it executes the requests of a table one
 //! at a time, in the order of their arrival.
 //!
 //! The file follows a write's path: the public methods, which only build a request; `submit`; the
@@ -1136,7 +1136,7 @@ impl RawTable {
     }
 }
 
-// The leader's side of forwarded and proposed writes. The leader's queue (`leader.rs`) calls
+// The leader's side of forwarded and proposed writes. The leader's queue (`sequencer.rs`) calls
 // these methods for one request at a time.
 
 /// A request that has reached the head of the leader's queue, with all that is needed to run it.

@@ -24,10 +24,10 @@ use tombolo_node::backup::{
 };
 use tombolo_redis::DATABASES;
 
+use super::auth::{ApiState, Caller};
 use super::connection::ConnectionActivity;
 use super::request::{RestoreQuery, TableQuery, query_of};
 use super::response::{self, ApiError, ApiResult, bad, stream};
-use super::state::{ApiState, Caller};
 use super::view::{RestoreView, RestoringView};
 use crate::admin::{self, AdminFailure};
 use crate::databases::{

@@ -37,8 +37,8 @@ use tombolo_io::tls::ServerTls;
 use tombolo_node::Node;
 use tracing::debug;
 
+use super::auth::ClientAddress;
 use super::budget::{self, BUFFER, ConnectionBudget};
-use super::state::ClientAddress;
 use crate::lock::lock;
 use crate::socket::{AcceptFailures, Socket};
 use crate::timeouts::{
@@ -106,7 +106,7 @@ pub(super) async fn serve(
             .layer(middleware::from_fn_with_state(budget, budget::charge_response))
             // The access rules need the client's address, which the request itself does not carry.
             .layer(Extension(ClientAddress(peer)))
-            // `state::check` needs the stream to test whether the client is still connected after
+            // `auth::check` needs the stream to test whether the client is still connected after
             // the process was suspended.
             .layer(Extension(stream.clone()))
             .layer(middleware::from_fn_with_state(Arc::clone(&connection), track_activity));

@@ -8,8 +8,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 use tombolo_node::Node;
 
+use super::auth::ClientAddress;
 use super::connection::{PROBE_LIMITS, serve_connection};
-use super::state::ClientAddress;
 use super::{Access, ApiState, HttpSettings, router};
 use crate::resp::fuzzing::SecretRecord;
 

@@ -4,7 +4,7 @@
 //! A request passes through these modules:
 //! 1. `connection` accepts the connection, within a limit, and `budget` counts its memory against
 //!    the node's limit for all clients.
-//! 2. `state` identifies the user. Each route names the Redis command whose permissions it needs.
+//! 2. `auth` identifies the user. Each route names the Redis command whose permissions it needs.
 //!    For example, `GET /api/v1/record` needs those of `GET`.
 //! 3. `request` parses the parameters, and checks the permissions on the table that they name.
 //! 4. The handler runs, and returns one of the types in [`view`] as JSON.
@@ -17,6 +17,7 @@
 //! Handlers work on plain data that the node copies out, so that no request delays a write for
 //! long.
 
+mod auth;
 mod backup;
 mod budget;
 mod connection;
@@ -27,11 +28,10 @@ mod operations;
 mod records;
 mod request;
 mod response;
-mod state;
 mod status;
 pub mod view;
 
-pub use state::{Access, HttpSettings};
+pub use auth::{Access, HttpSettings};
 
 use std::io;
 use std::sync::Arc;
@@ -48,9 +48,9 @@ use tombolo_io::task;
 use tombolo_node::Node;
 
 use crate::resp::commands::TABLE;
+use auth::ApiState;
+use auth::RouteAccess::{self, Everything, Login, Nothing};
 use response::ApiError;
-use state::ApiState;
-use state::RouteAccess::{self, Everything, Login, Nothing};
 
 /// Serves HTTP on `listener` until `shutdown` is cancelled, and then closes the open connections.
 ///
@@ -78,7 +78,7 @@ pub async fn run(
 fn routes() -> Vec<Route> {
     vec![
         get("/", Login, index),
-        get("/login", Login, state::log_in),
+        get("/login", Login, auth::log_in),
         get("/dashboard.js", Login, script),
         get("/dashboard.css", Login, style),
         get("/health", Nothing, status::health),
@@ -150,7 +150,7 @@ fn same_as(command: &str) -> RouteAccess {
 }
 
 fn router(state: Arc<ApiState>) -> Router {
-    let checked = |needs| from_fn_with_state((Arc::clone(&state), needs), state::check);
+    let checked = |needs| from_fn_with_state((Arc::clone(&state), needs), auth::check);
     let mut router = Router::new().fallback(unknown_path.layer(checked(Login)));
     for Route { method, path, needs, handler } in routes() {
         let wrong_method = move || async move {

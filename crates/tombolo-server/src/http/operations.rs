@@ -30,6 +30,7 @@ use serde_json::json;
 use tombolo_io::task;
 use tombolo_node::{Ack, Choice, Digest, Policy, RawTable};
 
+use super::auth::Caller;
 use super::records::written;
 use super::request::{
     Authorized, ConflictsQuery, CutQuery, DigestQuery, LeaseIds, LeasesQuery, NameQuery,
@@ -37,7 +38,6 @@ use super::request::{
     UndoQuery, one_of, required,
 };
 use super::response::{self, ApiError, ApiResult, bad};
-use super::state::Caller;
 use super::view::{DigestPartView, DigestView, RecoveredView};
 use crate::admin::{self, AdminFailure, DEFAULT_LIST_LIMIT, LeaseListOptions, MAX_LIST_LIMIT};
 use crate::permissions::key_name_of;

@@ -31,13 +31,13 @@ use tombolo_node::{
 };
 use tombolo_redis::glob::{Matcher, literal_prefix};
 
+use super::auth::Caller;
 use super::budget::{MemoryShare, OverBudget};
 use super::request::{
     Authorized, DeleteQuery, KeyOrValue, MembersQuery, RecordQuery, RecordsQuery, SetQuery,
     WatchQuery, decoded, one_of, required,
 };
 use super::response::{self, ApiError, ApiResult, Sender, bad, stream};
-use super::state::Caller;
 use super::view::{ChangeView, ErrorView, RecordView, RecordsView};
 use crate::admin::{self, AdminFailure};
 use crate::collections::{collection_at, length};

@@ -13,8 +13,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tombolo_node::RawTable;
 
+use super::auth::Caller;
 use super::response::{ApiError, bad};
-use super::state::Caller;
 use crate::admin::AdminFailure;
 use crate::timeouts::HTTP_BODY_TIMEOUT;
 

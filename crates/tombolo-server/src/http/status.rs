@@ -18,10 +18,10 @@ use tombolo_io::task;
 use tombolo_node::status::TableStatus;
 use tombolo_node::{Ack, Node};
 
+use super::auth::{ApiState, Caller};
 use super::metrics::{self, Sampler, changes};
 use super::request;
 use super::response::{self, ApiError, ApiResult, Sender, stream};
-use super::state::{ApiState, Caller};
 use super::view::{LiveTable, LiveView, ReadyView, UserView};
 use crate::resp::statistics::SlowLogEntry;
 use crate::timeouts::{EVENT_STREAM_DURATION, MAX_LIVE_INTERVAL, MIN_LIVE_INTERVAL};

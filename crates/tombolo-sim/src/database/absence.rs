@@ -9,7 +9,7 @@
 use crate::clients::{ClientBatch, SendMode};
 use crate::coverage::Situation;
 use crate::fault::Fault;
-use crate::model::Content;
+use crate::reference::Content;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 

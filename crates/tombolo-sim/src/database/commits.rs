@@ -6,7 +6,7 @@
 //!
 //! The model always starts from what the executing node showed, however stale that was. So this
 //! check holds under all faults. Whether the node was right to show that content is checked
-//! separately, by `model/history.rs`.
+//! separately, by `reference/history.rs`.
 //!
 //! A commit may also evict keys, be refused for lack of memory, or be aborted by `WATCH`. Each of
 //! these has its own check here.
@@ -14,8 +14,8 @@
 use super::streams::StreamsBefore;
 use crate::clients::{ClientBatch, SendMode, Visible, Watch};
 use crate::coverage::Situation;
-use crate::model::{Applied, Commit, Content, KeyContent, KeyEffect, Reply, Type};
 use crate::oracle::Op;
+use crate::reference::{Applied, Commit, Content, KeyContent, KeyEffect, Reply, Type};
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};

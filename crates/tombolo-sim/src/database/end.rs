@@ -7,7 +7,7 @@
 //! C is down, node A keeps the TTL record of an expired set, because C may still have elements that
 //! the record has to hide.
 
-use crate::model::{KeyContent, Type};
+use crate::reference::{KeyContent, Type};
 use crate::store::SimStore;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;

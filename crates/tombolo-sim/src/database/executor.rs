@@ -1,6 +1,6 @@
 //! Connects the simulator to the production executor of Redis commands, in `tombolo-redis`.
 
-use crate::model::{Command, Reply};
+use crate::reference::{Command, Reply};
 use std::sync::LazyLock;
 use tombolo_data::Transaction;
 use tombolo_redis::protocol::Command as Parsed;

@@ -1,7 +1,7 @@
 //! Schedules with a Redis database: clients on all nodes send commands to the production executor.
 //!
 //! The invariants in `invariant/` know only records and dots. The checks here know what the
-//! commands mean, and compare the nodes with the independent Redis in `model/`.
+//! commands mean, and compare the nodes with the independent Redis in `reference/`.
 //!
 //! - `sending` and `stream_steps` play the clients, through `protocol` and `executor`.
 //! - `commits` checks each transaction when it commits, and adds it to the history.

@@ -1,7 +1,7 @@
 //! Takes the place of the executor in a build without the feature `redis`. The schedules of
 //! `check_resolver` have no database, and never come here.
 
-use crate::model::{Command, Reply};
+use crate::reference::{Command, Reply};
 use tombolo_data::Transaction;
 
 fn refuse() -> ! {

@@ -2,7 +2,7 @@
 
 use super::executor::{self, needs_leader};
 use crate::clients::{ClientBatch, SendMode};
-use crate::model::{Command, Reply, encode};
+use crate::reference::{Command, Reply, encode};
 use tombolo_data::Order;
 
 /// A script that runs each of its arguments as a command, and returns all replies.

@@ -6,7 +6,7 @@
 use super::executor::serve;
 use super::protocol::{call, replies};
 use crate::clients::Visible;
-use crate::model::{Applied, Command, Content, Element, KeyContent, Observer, Reply, Type};
+use crate::reference::{Applied, Command, Content, Element, KeyContent, Observer, Reply, Type};
 use crate::violation::{Checked, Invariant, Violation};
 use crate::world::World;
 use tombolo_core::{Dot, Millis, TableId};

@@ -13,11 +13,11 @@ use super::executor::serve;
 use super::protocol::{call, replies};
 use crate::clients::ClientBatch;
 use crate::coverage::Situation;
-use crate::model::{
+use crate::oracle::WriteLog;
+use crate::reference::{
     Command, Leeway, Reply, Stream, StreamCommit, StreamEvent, StreamId, StreamObserver, Streams,
     ids_read,
 };
-use crate::oracle::WriteLog;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use tombolo_core::{Consistency, Dot, Millis};

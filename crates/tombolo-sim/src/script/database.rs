@@ -2,7 +2,7 @@
 
 use super::{parse_config, require, running};
 use crate::clients::{ClientBatch, SendMode};
-use crate::model::{Command, Reply};
+use crate::reference::{Command, Reply};
 use crate::violation::Checked;
 use crate::world::World;
 use tombolo_core::TableConfig;

@@ -3,7 +3,7 @@
 //! It behaves as a single Redis does, except where `Leeway` allows a node a choice.
 
 use super::content::{Group, Stream, StreamEvent, StreamId, Streams, ids_read};
-use crate::model::reply::Reply;
+use crate::reference::reply::Reply;
 use std::collections::BTreeMap;
 
 /// A reply, or the first word of an error.

@@ -11,8 +11,8 @@
 //! - The number of added entries counts each entry once.
 
 use super::content::{Stream, StreamEvent, StreamId, Streams};
-use crate::model::facts::Applied;
-use crate::model::history::ModelViolation;
+use crate::reference::facts::Applied;
+use crate::reference::history::ModelViolation;
 use crate::violation::Invariant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;

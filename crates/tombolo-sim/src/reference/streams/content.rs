@@ -5,7 +5,7 @@
 //! delivers entry 5-1". The history of these events is what a node is checked against after a
 //! partition.
 
-use crate::model::reply::Reply;
+use crate::reference::reply::Reply;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
