@@ -73,6 +73,7 @@ mod membership;
 mod message;
 mod node;
 mod peers;
+mod radix_map;
 mod replica;
 mod request;
 mod roster;
