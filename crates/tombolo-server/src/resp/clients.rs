@@ -5,8 +5,9 @@
 //! key. So each connection also has a shared [`ClientInfo`], which [`ClientRegistry`] lists. The
 //! connection updates it once per batch, so single commands pay nothing for it.
 //!
-//! Clients affect each other in three more ways: they pause each other, they share the processor,
-//! and their writes invalidate each other's caches.
+//! Clients affect each other in three more ways: they pause each other (below), they share the
+//! processor (`scheduler.rs`), and their writes invalidate each other's caches
+//! (`invalidations.rs`).
 //!
 //! # Pauses
 //!
@@ -15,53 +16,21 @@
 //! `TOMBOLO PAUSE` freezes one table on this node ([`TimedPause`]), which also delays the writers
 //! on other nodes. Each such pause is limited to ten minutes, but a client could renew it without
 //! end. So the node also has a [`PauseBudget`] for the total time.
-//!
-//! # Scheduling
-//!
-//! Many connections run on one thread, so three things could make a quiet client wait:
-//! - Busy connections. Each runs for one *turn* of about a millisecond, and then queues in
-//!   [`Scheduler::yield_turn`]. With 100 busy connections, a quiet one waits for one turn, not for
-//!   100.
-//! - A slow command. It first gets a *short run*, with a limited allowance of work. If that is not
-//!   enough, it is restarted as a *long run* on a thread of its own. [`Scheduler::reserve_thread`]
-//!   limits those threads for each user. A *long read* is a long run that only reads.
-//! - The order in which tokio runs woken tasks. [`in_order`] restores the order of arrival.
-//!
-//! # Invalidations
-//!
-//! The invalidations for a client's cache wait in its [`InvalidationQueue`], which orders them
-//! among the replies. Suppose that a worker has cached `price`, and waits in `BLPOP jobs`. Another
-//! client changes `price`, and then pushes a job. If the job reached the worker first, the worker
-//! would use the old price. So invalidations must precede the replies that may depend on later
-//! writes.
-//!
-//! The keys of the command itself are the exception. If `price` changes just after `GET price` has
-//! read it, an invalidation before the reply would leave the old value in the cache for good.
-//! [`InvalidationQueue::write_around`] therefore puts the invalidations of the command's own keys
-//! behind its reply, as Redis does, and all others before the reply.
 
-use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write as _};
-use std::future::poll_fn;
 use std::io;
-use std::mem::take;
 use std::net::SocketAddr;
-use std::num::NonZeroUsize;
-use std::ops::Range;
 use std::sync::atomic::Ordering::{self, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
-use std::task::{Context, Poll, Wake, Waker};
-use std::thread::available_parallelism;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::task::{Context, Poll};
 use std::time::{Duration, UNIX_EPOCH};
 
-use tokio::runtime::Handle;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
-use tombolo_data::Allowance;
 use tombolo_io::net::Stream;
 use tombolo_io::task;
 use tombolo_node::{Account, Node, RawTable, TableBackend};
@@ -69,6 +38,8 @@ use tombolo_redis::CommandTable;
 use tombolo_redis::protocol::{Protocol, ReplyBuffer};
 
 use super::acl::DEFAULT_USER;
+use super::invalidations::InvalidationQueue;
+use super::scheduler::Scheduler;
 use super::statistics::RedactedArgs;
 use crate::lock::lock;
 use crate::time::unix_millis;
@@ -756,348 +727,9 @@ impl TimedPause {
     }
 }
 
-// Scheduling.
-
-/// One user's long reads may occupy half as many threads as there are processors, but at least this
-/// many. A long read is a slow read-only command that runs on a thread of its own.
-const MIN_THREADS_PER_USER: usize = 2;
-
-/// The work that a command may do on its connection's thread while slow reads are running on
-/// threads of their own: 1/32 of the usual [`Allowance::SHORT`]. See [`Scheduler::allowance`].
-const REDUCED_ALLOWANCE: Allowance = Allowance::Fixed(1 << 12);
-
-pub(crate) struct Scheduler {
-    /// A permit for each worker thread, which a busy connection needs to resume after it has
-    /// yielded. So the runtime's run queue has at most one busy connection for each thread. The
-    /// other busy connections wait here, where they cannot delay a quiet one.
-    yield_queue: Semaphore,
-    /// For each user that has slow commands running, the semaphore that limits their threads.
-    threads_by_user: Mutex<HashMap<String, Weak<Semaphore>>>,
-    threads: usize,
-    /// A counter of the slow reads that run on a thread of their own, or wait for one. Each keeps a
-    /// clone, so the reference count gives their number.
-    long_reads: Arc<()>,
-}
-
-impl Default for Scheduler {
-    fn default() -> Scheduler {
-        let threads =
-            (available_parallelism().map_or(1, NonZeroUsize::get) / 2).max(MIN_THREADS_PER_USER);
-        let workers = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
-        Scheduler {
-            yield_queue: Semaphore::new(workers),
-            threads_by_user: Mutex::default(),
-            threads,
-            long_reads: Arc::default(),
-        }
-    }
-}
-
-impl Scheduler {
-    /// Lets other tasks run. Busy connections resume one at a time on each thread, so a quiet
-    /// connection waits for only one of their turns, however many there are.
-    pub(crate) async fn yield_turn(&self) {
-        let _first = self.yield_queue.acquire().await;
-        tokio::task::yield_now().await;
-    }
-
-    /// Returns the work that a command may do on the thread of its connection. A command that needs
-    /// more is undone, and restarted on a thread of its own.
-    ///
-    /// The allowance is smaller while such restarted reads are running. Many connections are then
-    /// probably sending the same slow command, and each would waste the full allowance first.
-    #[inline]
-    pub(crate) fn allowance(&self) -> Allowance {
-        if Arc::strong_count(&self.long_reads) > 1 { REDUCED_ALLOWANCE } else { Allowance::SHORT }
-    }
-
-    /// Returns the [allowance](Scheduler::allowance) of a command that runs under a table's lock
-    /// right after other commands, which have `spent` units of work without releasing the lock.
-    /// Together they get no more than [`Allowance::SHORT`].
-    #[inline]
-    pub(crate) fn allowance_after(&self, spent: u64) -> Allowance {
-        let units = |(Allowance::Fixed(units) | Allowance::Proportional(units))| units;
-        Allowance::Fixed(units(self.allowance()).min(units(Allowance::SHORT).saturating_sub(spent)))
-    }
-
-    /// Waits until `user` may occupy another thread. Keep the returned guards for as long as the
-    /// thread is in use. The long reads of one user never wait for those of another user.
-    pub(crate) async fn reserve_thread(&self, user: &str) -> (OwnedSemaphorePermit, Arc<()>) {
-        let counted = Arc::clone(&self.long_reads);
-        let threads = {
-            let mut threads_by_user = lock(&self.threads_by_user);
-            threads_by_user.retain(|_, threads| threads.strong_count() > 0);
-            threads_by_user.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
-                let threads = Arc::new(Semaphore::new(self.threads));
-                threads_by_user.insert(user.to_owned(), Arc::downgrade(&threads));
-                threads
-            })
-        };
-        (threads.acquire_owned().await.expect("the semaphore is never closed"), counted)
-    }
-}
-
-thread_local! {
-    /// The number of connections that this thread has woken since it last polled a connection, and
-    /// the waker of the connection that it woke last.
-    static WOKEN: Cell<(usize, *const RecordingWaker)> = const { Cell::new((0, std::ptr::null())) };
-}
-
-/// Wraps the waker of a connection's task, and records each wake in [`WOKEN`].
-struct RecordingWaker(Waker);
-
-impl Wake for RecordingWaker {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        WOKEN.set((WOKEN.get().0 + 1, Arc::as_ptr(self)));
-        self.0.wake_by_ref();
-    }
-}
-
-/// Wraps the future of a connection's task, so that connections run in the order in which their
-/// input arrived, as in Redis.
-///
-/// An application may send `UNSUBSCRIBE` on one connection and `PUBLISH` on another without waiting
-/// in between. If both tasks wake together, tokio runs the last one first. So that task yields
-/// once, which moves it to the end of the queue.
-pub(crate) fn in_order<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    // Not an `async fn`, which would reserve space for the future twice.
-    let mut future = Box::pin(future);
-    let mut own = None;
-    poll_fn(move |context| {
-        let (recording, waker) = own.get_or_insert_with(|| {
-            let recording = Arc::new(RecordingWaker(context.waker().clone()));
-            (Arc::clone(&recording), Waker::from(recording))
-        });
-        let (count, last) = WOKEN.replace((0, std::ptr::null()));
-        if count > 1 && last == Arc::as_ptr(recording) {
-            context.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        future.as_mut().poll(&mut Context::from_waker(waker))
-    })
-}
-
-// Invalidations.
-
-/// Maximum bytes of queued keys. Beyond this limit, the client's entire cache is invalidated
-/// instead.
-const MAX_QUEUED_BYTES: usize = 1 << 20;
-/// Estimated memory per queued key besides the key itself, in bytes.
-const KEY_OVERHEAD: usize = 64;
-
-/// Channel on which RESP2 clients receive invalidations.
-const CHANNEL: &str = "__redis__:invalidate";
-
-/// The invalidations that one client has not been sent yet. Any thread may add to the queue.
-pub(crate) struct InvalidationQueue {
-    waiting: Mutex<QueuedInvalidations>,
-    account: Account,
-    /// True once another client has redirected its invalidations to this client.
-    is_redirect_target: AtomicBool,
-}
-
-impl InvalidationQueue {
-    pub(crate) fn new(account: Account) -> InvalidationQueue {
-        InvalidationQueue { waiting: Mutex::default(), account, is_redirect_target: false.into() }
-    }
-
-    pub(crate) fn note_redirect(&self) {
-        self.is_redirect_target.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_redirect_target(&self) -> bool {
-        self.is_redirect_target.load(Ordering::Relaxed)
-    }
-
-    /// Queues one invalidation message for these keys.
-    pub(crate) fn add(&self, keys: Vec<Arc<[u8]>>) {
-        self.change(|waiting| {
-            waiting.bytes += keys.iter().map(|key| key.len() + KEY_OVERHEAD).sum::<usize>();
-            waiting.messages.push(keys);
-            if waiting.bytes > MAX_QUEUED_BYTES {
-                waiting.all = true;
-            }
-        });
-    }
-
-    pub(crate) fn add_all(&self) {
-        self.change(|waiting| waiting.all = true);
-    }
-
-    pub(crate) fn lose_redirect(&self, id: u64) {
-        self.change(|waiting| waiting.lost_redirect = Some(id));
-    }
-
-    /// Wakes the connection, so that it rechecks its user's permissions.
-    pub(crate) fn wake(&self) {
-        self.change(|_| {});
-    }
-
-    fn change(&self, change: impl FnOnce(&mut QueuedInvalidations)) {
-        let mut waiting = lock(&self.waiting);
-        change(&mut waiting);
-        if waiting.all {
-            // One message now says that everything has changed, so single keys are not needed.
-            waiting.messages = Vec::new();
-            waiting.bytes = 0;
-        }
-        debug_assert!(waiting.bytes <= MAX_QUEUED_BYTES, "an overflow invalidates everything");
-        self.charge_memory(waiting.bytes);
-        let waker = waiting.waker.take();
-        drop(waiting);
-        // Wake after releasing the lock, because the connection takes that lock first.
-        waker.into_iter().for_each(Waker::wake);
-    }
-
-    fn charge_memory(&self, bytes: usize) {
-        // Ignore the error: if the budget is exceeded, the node has already closed this connection.
-        let _ = self.account.set_usage(bytes);
-    }
-
-    /// Resolves when a message is waiting to be sent.
-    pub(crate) fn poll_any(&self, context: &Context<'_>) -> Poll<()> {
-        let mut waiting = lock(&self.waiting);
-        if !waiting.is_empty() {
-            return Poll::Ready(());
-        }
-        if !waiting.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
-            waiting.waker = Some(context.waker().clone());
-        }
-        Poll::Pending
-    }
-
-    /// Writes the queued messages to `reply`. `listens` says whether the client has pub/sub
-    /// subscriptions. A RESP2 client without any would mistake the messages for replies, so they
-    /// are dropped then.
-    pub(crate) fn write(&self, listens: bool, reply: &mut ReplyBuffer) {
-        if let Some(waiting) = self.take_waiting() {
-            waiting.render(listens, reply);
-        }
-    }
-
-    /// Writes the queued messages around the reply to `command`: the invalidations of the command's
-    /// own keys after the reply, and the others before it. The reply occupies `reply` from the
-    /// offset `start` to the end. Returns the reply's new position. The protocol must be RESP3.
-    pub(crate) fn write_around(
-        &self,
-        command: &CommandKeys,
-        start: usize,
-        reply: &mut ReplyBuffer,
-    ) -> Range<usize> {
-        let end = reply.len();
-        let Some(mut after) = self.take_waiting() else { return start..end };
-        let mut before = QueuedInvalidations {
-            all: after.all && !command.flushes,
-            ..QueuedInvalidations::default()
-        };
-        after.all &= command.flushes || command.is_cached;
-        for keys in take(&mut after.messages) {
-            let (own, others): (Vec<_>, Vec<_>) =
-                keys.into_iter().partition(|key| command.keys.contains(&key[..]));
-            after.messages.extend((!own.is_empty()).then_some(own));
-            before.messages.extend((!others.is_empty()).then_some(others));
-        }
-        let mut pushes = ReplyBuffer::new(reply.protocol);
-        before.render(false, &mut pushes);
-        reply.insert(start, pushes.bytes());
-        after.render(false, reply);
-        start + pushes.len()..end + pushes.len()
-    }
-
-    /// Empties the queue. Returns `None` if it was empty.
-    fn take_waiting(&self) -> Option<QueuedInvalidations> {
-        let mut waiting = lock(&self.waiting);
-        if waiting.is_empty() {
-            return None;
-        }
-        let emptied =
-            QueuedInvalidations { waker: waiting.waker.take(), ..QueuedInvalidations::default() };
-        self.charge_memory(0);
-        Some(std::mem::replace(&mut *waiting, emptied))
-    }
-}
-
-/// The keys that the current command of a tracking client has used, which decide the order of its
-/// reply and its invalidations.
-#[derive(Default)]
-pub(crate) struct CommandKeys {
-    /// The keys that the command names or has read.
-    pub(crate) keys: BTreeSet<Box<[u8]>>,
-    /// True if the client will cache a value that the command has read.
-    pub(crate) is_cached: bool,
-    /// True if the command empties a database.
-    pub(crate) flushes: bool,
-}
-
-#[derive(Default)]
-struct QueuedInvalidations {
-    /// The keys of each message.
-    messages: Vec<Vec<Arc<[u8]>>>,
-    bytes: usize,
-    /// True if the client's entire cache is invalid.
-    ///
-    /// Invariant: `messages` is empty then.
-    all: bool,
-    /// Id of the client's redirect target, if that connection has closed.
-    lost_redirect: Option<u64>,
-    waker: Option<Waker>,
-}
-
-impl QueuedInvalidations {
-    fn is_empty(&self) -> bool {
-        self.messages.is_empty() && !self.all && self.lost_redirect.is_none()
-    }
-
-    fn render(self, listens: bool, reply: &mut ReplyBuffer) {
-        let QueuedInvalidations { messages, all, lost_redirect, .. } = self;
-        // The size limit of the last reply does not apply to push messages.
-        reply.begin(usize::MAX);
-        let is_resp3 = reply.protocol == Protocol::Resp3;
-        if let Some(id) = lost_redirect.filter(|_| is_resp3) {
-            reply.push(2);
-            reply.text("tracking-redir-broken");
-            reply.integer(id as i64);
-        }
-        // An unsubscribed RESP2 client cannot receive invalidations, so drop them as Redis does.
-        if !is_resp3 && !listens {
-            return;
-        }
-        let begin = |reply: &mut ReplyBuffer| {
-            if is_resp3 {
-                reply.push(2);
-                reply.text("invalidate");
-            } else {
-                reply.push(3);
-                reply.text("message");
-                reply.text(CHANNEL);
-            }
-        };
-        if all {
-            begin(reply);
-            reply.null();
-        }
-        for keys in messages {
-            begin(reply);
-            reply.array(keys.len());
-            keys.iter().for_each(|key| reply.bulk(key));
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::num::NonZeroUsize;
-    use std::sync::Arc;
-
-    use tokio::sync::{mpsc, oneshot};
-
-    use super::{
-        Bucket, Duration, Instant, InvalidationQueue, MAX_QUEUED_BYTES, Protocol, ReplyBuffer, *,
-    };
+    use super::*;
 
     #[test]
     fn overlapping_pauses_end_and_the_budget_returns_between_pauses() {
@@ -1111,86 +743,5 @@ mod tests {
         bucket.end(start + minutes(19));
         assert_eq!(bucket.begin(start + minutes(119), minutes(10)), Err(minutes(2)));
         assert_eq!(bucket.begin(start + minutes(919), minutes(10)), Ok(()));
-    }
-
-    #[tokio::test]
-    async fn commands_get_less_of_their_thread_while_a_long_read_runs() {
-        let scheduler = Scheduler::default();
-        let read = scheduler.reserve_thread("ada").await;
-        assert_eq!(scheduler.allowance(), REDUCED_ALLOWANCE);
-        assert_eq!(scheduler.allowance_after(1_000), REDUCED_ALLOWANCE);
-        drop(read);
-        assert_eq!(scheduler.allowance_after(1_000), Allowance::Fixed((1 << 17) - 1_000));
-        assert_eq!(scheduler.allowance(), Allowance::SHORT);
-    }
-
-    #[test]
-    fn tasks_that_wake_together_run_in_their_order() {
-        let runtime = tombolo_node::runtime(NonZeroUsize::MIN).unwrap();
-        let order = runtime.spawn(async {
-            let (ran, mut order) = mpsc::unbounded_channel();
-            let spawn = |number| {
-                let (wake, woken) = oneshot::channel::<()>();
-                let ran = ran.clone();
-                tokio::spawn(super::in_order(
-                    async move { woken.await.map(|()| ran.send(number)) },
-                ));
-                wake
-            };
-            let wakes = [1, 2, 3].map(spawn);
-            tokio::task::yield_now().await;
-            wakes.into_iter().for_each(|wake| wake.send(()).unwrap());
-            [order.recv().await, order.recv().await, order.recv().await]
-        });
-        assert_eq!(runtime.block_on(order).unwrap(), [1, 2, 3].map(Some));
-    }
-
-    async fn queue() -> InvalidationQueue {
-        let node = tombolo_node::Node::builder().listen("127.0.0.1:0".parse().unwrap()).start();
-        InvalidationQueue::new(node.await.unwrap().account(|| ()))
-    }
-
-    fn written(queue: &InvalidationQueue, protocol: Protocol, listens: bool) -> String {
-        let mut reply = ReplyBuffer::new(protocol);
-        queue.write(listens, &mut reply);
-        String::from_utf8(reply.bytes().to_vec()).unwrap().replace("\r\n", "|")
-    }
-
-    #[tokio::test]
-    async fn invalidations_have_the_form_of_the_protocol() {
-        let queue = queue().await;
-        let [key, other] = [&b"k"[..], b"l"].map(Arc::from);
-        queue.add(vec![Arc::clone(&key), other]);
-        assert_eq!(written(&queue, Protocol::Resp3, false), ">2|$10|invalidate|*2|$1|k|$1|l|");
-        assert_eq!(written(&queue, Protocol::Resp3, false), "");
-        queue.add(vec![Arc::clone(&key)]);
-        let message = "*3|$7|message|$20|__redis__:invalidate|*1|$1|k|";
-        assert_eq!(written(&queue, Protocol::Resp2, true), message);
-        queue.add(vec![key]);
-        assert_eq!(written(&queue, Protocol::Resp2, false), "", "it would be taken for a reply");
-        queue.lose_redirect(7);
-        let message = ">2|$21|tracking-redir-broken|:7|";
-        assert_eq!(written(&queue, Protocol::Resp3, false), message);
-    }
-
-    #[tokio::test]
-    async fn a_message_after_an_oversized_reply_is_not_truncated() {
-        let queue = queue().await;
-        queue.add(vec![Arc::from(&b"k"[..])]);
-        let mut reply = ReplyBuffer::new(Protocol::Resp3);
-        reply.begin(0);
-        reply.bulk(b"a single value has no limit");
-        let start = reply.len();
-        queue.write(false, &mut reply);
-        assert_eq!(&reply.bytes()[start..], b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n");
-    }
-
-    #[tokio::test]
-    async fn too_many_queued_keys_invalidate_the_entire_cache() {
-        let queue = queue().await;
-        let key: Arc<[u8]> = Arc::from(vec![b'k'; MAX_QUEUED_BYTES / 4]);
-        (0..100).for_each(|_| queue.add(vec![Arc::clone(&key)]));
-        let message = written(&queue, Protocol::Resp3, false);
-        assert!(message.starts_with(">2|$10|invalidate|_|"), "{}", message.len());
     }
 }

@@ -51,10 +51,12 @@ mod failure;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod internal_tables;
+mod invalidations;
 mod libraries;
 mod node_events;
 mod notify;
 pub(crate) mod risky_uses;
+mod scheduler;
 mod scripts;
 pub(crate) mod server;
 pub(crate) mod session;
@@ -92,11 +94,12 @@ use crate::timeouts::{
     SENTINEL_CHECK_INTERVAL, SHUTDOWN_GRACE_PERIOD, STARTUP_TABLES_TIMEOUT, TCP_KEEPALIVE_IDLE,
 };
 use acl::{AclFile, AclFileError};
-use clients::{ClientInfo, in_order};
+use clients::ClientInfo;
 use commands::TABLE;
 use connection::Connection;
 use failover::{Candidacy, Fencing, Sentinel};
 use internal_tables::keep_saved;
+use scheduler::in_order;
 use server::ServerState;
 
 /// The reply to clients that connect while the node waits for database 0.

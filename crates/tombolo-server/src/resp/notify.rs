@@ -56,9 +56,10 @@ use tombolo_node::{
 use tombolo_redis::protocol::Failure;
 use tombolo_redis::{ClientContext, notification};
 
-use super::clients::{ClientRegistry, InvalidationQueue};
+use super::clients::ClientRegistry;
 use super::failure;
 use super::internal_tables::internal_table;
+use super::invalidations::InvalidationQueue;
 use crate::collections::collection_at;
 use crate::databases::{SETTINGS, table_names};
 use crate::lock::lock;

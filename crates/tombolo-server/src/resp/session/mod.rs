@@ -54,10 +54,11 @@ use tombolo_redis::{
 };
 
 use super::acl::{self, DEFAULT_USER, user_number};
-use super::clients::{ClientActivity, ClientInfo, CommandKeys, MonitorReceiver, TimedPause};
+use super::clients::{ClientActivity, ClientInfo, MonitorReceiver, TimedPause};
 use super::export;
 use super::failover::Sentinel;
 use super::failure::{dropped, typed};
+use super::invalidations::CommandKeys;
 use super::risky_uses::RiskyUse;
 use super::server::ServerState;
 use super::statistics::CommandMeter;

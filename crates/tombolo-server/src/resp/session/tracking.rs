@@ -18,7 +18,7 @@ use tombolo_node::{RawTable, Receipt};
 use tombolo_redis::protocol::{Args, Failure, parse_i64};
 use tombolo_redis::spec::{self, FLUSHES, READ, Spec, WRITE};
 
-use crate::resp::clients::CommandKeys;
+use crate::resp::invalidations::CommandKeys;
 use crate::resp::notify::{FollowedTable, Notifier};
 
 /// Server-side state of a connection that has CLIENT TRACKING on.
