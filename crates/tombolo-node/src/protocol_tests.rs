@@ -159,7 +159,7 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
         until(name, named).await;
         let again = FakePeer::link(&a, name).await.err();
         let refusal = again.as_ref().and_then(HandshakeError::refusal);
-        assert_eq!(refusal, Some(&Refusal::Barred), "{name}");
+        assert_eq!(refusal, Some(&Refusal::Banned), "{name}");
         assert!(a.status().links.iter().all(|link| link.peer == "b"), "{name}");
     }
     assert_eq!(a.status().nodes.len(), 2 + insiders, "nobody was made up");

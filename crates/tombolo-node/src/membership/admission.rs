@@ -249,7 +249,7 @@ impl LinkGate {
             return Err(Refusal::Cut);
         }
         if self.banned.lock().get(name).is_some_and(|since| since.elapsed() < PEER_BAN_DURATION) {
-            return Err(Refusal::Barred);
+            return Err(Refusal::Banned);
         }
         Ok(())
     }

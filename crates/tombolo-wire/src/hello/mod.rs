@@ -105,7 +105,7 @@ const TOO_LARGE: u8 = 11;
 const GARBLED: u8 = 12;
 const DAMAGED: u8 = 13;
 const NO_CERTIFICATE: u8 = 15;
-const BARRED: u8 = 16;
+const BANNED: u8 = 16;
 
 const CONNECTION_KINDS: Tags<ConnectionKind> =
     &[(1, ConnectionKind::Data), (2, ConnectionKind::Control), (3, ConnectionKind::Topics)];
@@ -551,7 +551,7 @@ fn write_refusal(out: &mut Vec<u8>, refusal: &Refusal) {
         }
         Refusal::OneSelf => out.push(ONE_SELF),
         Refusal::Cut => out.push(CUT),
-        Refusal::Barred => out.push(BARRED),
+        Refusal::Banned => out.push(BANNED),
         Refusal::AlreadyLinked => out.push(ALREADY_LINKED),
         Refusal::TooLarge { length, limit } => {
             out.push(TOO_LARGE);
@@ -595,7 +595,7 @@ fn read_refusal(reader: &mut FieldReader<'_>) -> DecodeResult<Refusal> {
         },
         ONE_SELF => Refusal::OneSelf,
         CUT => Refusal::Cut,
-        BARRED => Refusal::Barred,
+        BANNED => Refusal::Banned,
         ALREADY_LINKED => Refusal::AlreadyLinked,
         TOO_LARGE => {
             Refusal::TooLarge { length: reader.u64("length")?, limit: reader.u64("limit")? }

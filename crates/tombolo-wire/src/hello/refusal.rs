@@ -127,7 +127,7 @@ pub enum Refusal {
         "the refused node sent an invalid message, and is blocked for a minute: the status of the \
          refusing node has the details; run the same release of Tombolo on both nodes"
     )]
-    Barred,
+    Banned,
     /// The nodes are already linked by another connection.
     #[error("the two nodes are linked by another connection already: nothing to do")]
     AlreadyLinked,

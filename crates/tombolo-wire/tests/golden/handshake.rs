@@ -120,7 +120,7 @@ fn every_refusal() {
         ),
         (Refusal::OneSelf, "02000000 24 08"),
         (Refusal::Cut, "02000000 24 09"),
-        (Refusal::Barred, "02000000 24 10"),
+        (Refusal::Banned, "02000000 24 10"),
         (Refusal::AlreadyLinked, "02000000 24 0a"),
         (
             Refusal::TooLarge { length: 1, limit: 2 },

@@ -568,7 +568,7 @@ fn refusal() -> impl Strategy<Value = Refusal> {
         }),
         Just(Refusal::OneSelf),
         Just(Refusal::Cut),
-        Just(Refusal::Barred),
+        Just(Refusal::Banned),
         Just(Refusal::AlreadyLinked),
         Just(Refusal::Damaged),
         any::<(u64, u64)>().prop_map(|(length, limit)| Refusal::TooLarge { length, limit }),
