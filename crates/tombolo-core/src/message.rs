@@ -462,7 +462,7 @@ pub struct Chunk {
     /// Further writes of which the response may contain only a part, because the responder is
     /// itself catching up, or its table has changed during the response. The requester may have
     /// incomplete transactions until its `seen` covers these writes (rule "Catching up").
-    pub ahead: VersionVector,
+    pub high_water_mark: VersionVector,
     /// The responder's reclaimed dots that no earlier chunk has named. No key lists them as live,
     /// but the requester must not treat them as dead (rule "Expired collections").
     pub reclaimed: Dots,

@@ -277,7 +277,7 @@ fn read_purpose(reader: &mut FieldReader<'_>) -> DecodeResult<SyncPurpose> {
 
 fn write_chunk(out: &mut Vec<u8>, chunk: &Chunk) {
     write_vector(out, &chunk.seen_since);
-    write_vector(out, &chunk.ahead);
+    write_vector(out, &chunk.high_water_mark);
     write::list(out, &chunk.keys, |out, key| {
         write::bytes(out, &key.key);
         write_dots(out, &key.others);
@@ -289,7 +289,7 @@ fn write_chunk(out: &mut Vec<u8>, chunk: &Chunk) {
 
 fn read_chunk(reader: &mut FieldReader<'_>, reclaimed: Dots) -> DecodeResult<Chunk> {
     let seen_since = read_vector(reader, "seen since")?;
-    let ahead = read_vector(reader, "ahead")?;
+    let high_water_mark = read_vector(reader, "ahead")?;
     let keys = reader.list("keys", MIN_KEY_BYTES, |reader| {
         Ok(ChunkKey {
             key: Box::from(reader.bytes("key")?),
@@ -299,7 +299,7 @@ fn read_chunk(reader: &mut FieldReader<'_>, reclaimed: Dots) -> DecodeResult<Chu
         })
     })?;
     let requests = read_executed_requests(reader)?;
-    Ok(Chunk { seen_since, ahead, reclaimed, keys, requests, ..Chunk::default() })
+    Ok(Chunk { seen_since, high_water_mark, reclaimed, keys, requests, ..Chunk::default() })
 }
 
 fn write_page(out: &mut Vec<u8>, page: &ChunkPage) {

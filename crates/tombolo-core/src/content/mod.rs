@@ -166,7 +166,7 @@ impl<S: Store> TableContent<S> {
     pub fn track_remote_writes(&mut self, notes: bool) {
         let begin = || {
             let mut before = self.replica.origins().seen_vector();
-            before.join(&self.replica.ahead());
+            before.join(&self.replica.high_water_mark_beyond_seen());
             RemoteWrites::after(before)
         };
         self.remote_writes = notes.then(|| self.remote_writes.take().unwrap_or_else(begin));

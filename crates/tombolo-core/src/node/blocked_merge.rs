@@ -1027,7 +1027,7 @@ impl<T: TableHost> MergeControl<'_, T> {
     /// So once all nodes have reported, a write counts only if a linked peer has it. Here B keeps
     /// A.1 to A.3, and C is no longer a rival.
     fn reachable_high_water_mark(&self, id: TableId) -> VersionVector {
-        let mark = self.cx.catalog.with(id, |table| table.ahead());
+        let mark = self.cx.catalog.with(id, |table| table.high_water_mark_beyond_seen());
         if !self.has_all_reports() {
             return mark;
         }

@@ -731,7 +731,7 @@ impl<T: TableHost> Node<T> {
         let is_open = self.leaders.open_copies(table)(from);
         let sync = (from, table, session);
         if let SyncBody::Chunk(chunk) = &body {
-            let high_water_mark = chunk.seen_since.iter().chain(chunk.ahead.iter());
+            let high_water_mark = chunk.seen_since.iter().chain(chunk.high_water_mark.iter());
             self.merge_control(now).check_response(sync, high_water_mark);
         }
         let is_begin = matches!(body, SyncBody::Begin(_));

@@ -396,7 +396,7 @@ impl<S: Store> Replica<S> {
 
     /// Returns the writes that the records may already reflect, although `seen` does not cover them
     /// yet. For each such origin, the result has the highest sequence number.
-    pub fn ahead(&self) -> VersionVector {
+    pub fn high_water_mark_beyond_seen(&self) -> VersionVector {
         self.high_water_mark.beyond(&self.origins)
     }
 
@@ -1087,8 +1087,8 @@ impl Deferral {
 #[derive(Default, Debug)]
 pub struct HighWaterMark {
     /// The highest such sequence number of each origin. Empty unless the table is catching up.
-    ahead: VersionVector,
-    /// The start of the current idle period, in which `ahead` has not grown, and none of the
+    high_water_marks: VersionVector,
+    /// The start of the current idle period, in which the mark has not grown, and none of the
     /// missing writes could arrive. If that lasts long enough, the writes count as lost, and the
     /// mark is dropped.
     idle_since: Option<Millis>,
@@ -1097,22 +1097,22 @@ pub struct HighWaterMark {
 impl HighWaterMark {
     /// Raises the mark for the origin of `dot` up to `dot`, which `seen` does not cover yet.
     fn raise(&mut self, dot: Dot) {
-        self.ahead.raise(dot.origin, dot.seq);
+        self.high_water_marks.raise(dot.origin, dot.seq);
         self.idle_since = None;
     }
 
     fn is_covered(&self, origins: &Origins) -> bool {
-        origins.covers_all(&self.ahead)
+        origins.covers_all(&self.high_water_marks)
     }
 
     fn beyond(&self, origins: &Origins) -> VersionVector {
-        self.ahead.iter().filter(|(origin, seq)| *seq > origins.seen(*origin)).collect()
+        self.high_water_marks.iter().filter(|(origin, seq)| *seq > origins.seen(*origin)).collect()
     }
 
     /// Returns true if the table is *catching up*, so that readers may see part of a transaction.
     /// This state begins when the mark is first raised, and lasts until the replica drops the mark.
     pub fn is_catching_up(&self) -> bool {
-        !self.ahead.is_empty()
+        !self.high_water_marks.is_empty()
     }
 
     /// Returns true if the table is catching up, and no missing write could arrive during the last

@@ -249,7 +249,7 @@ impl SizeEstimate {
         seen: &VersionVector,
     ) {
         self.high_water_mark.join(&chunk.seen_since);
-        self.high_water_mark.join(&chunk.ahead);
+        self.high_water_mark.join(&chunk.high_water_mark);
         unite(&mut self.reclaimed, &chunk.reclaimed);
         unite(&mut self.pending_removals, &chunk.pending_removals);
         self.on_keys(replica, &chunk.keys, seen);

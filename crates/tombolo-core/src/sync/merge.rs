@@ -175,7 +175,7 @@ impl MergeSink {
         // sync could leave a write here, and this node would not recognise a retry of its request.
         content.executed_mut().learn_all(&chunk.requests);
         self.high_water_mark.join(&chunk.seen_since);
-        self.high_water_mark.join(&chunk.ahead);
+        self.high_water_mark.join(&chunk.high_water_mark);
         unite(&mut self.reclaimed, &chunk.reclaimed);
         if chunk.keys.is_empty() && chunk.pages.is_empty() {
             return Ok(());

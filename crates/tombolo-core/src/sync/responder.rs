@@ -69,7 +69,7 @@ struct Response {
     /// The writes beyond `seen` whose effects the response may contain in part. The last chunk
     /// names them, so that the requester knows when it has only complete transactions
     /// (rule "Catching up").
-    ahead: VersionVector,
+    high_water_mark: VersionVector,
     /// The reclaimed dots of this table that were already sent in a chunk. Later chunks omit them.
     named: Dots,
     /// The pending removals (dots that were removed before `seen` covered them) that were already
@@ -214,7 +214,7 @@ impl Responses {
             range_tombstones,
             todo: Vec::new(),
             large_key: None,
-            ahead: replica.ahead(),
+            high_water_mark: replica.high_water_mark_beyond_seen(),
             named: Dots::new(),
             named_removals: Dots::new(),
             reclaimed_beyond: Dots::new(),
@@ -251,8 +251,11 @@ impl Responses {
             let chunk = response.walk(content.replica(), &from, chunk_bytes);
             response.note_end_of_reads(content.replica());
             chunk
-        } else if response.purpose == SyncPurpose::Merge && !response.ahead.is_empty() {
-            Some(Chunk { ahead: mem::take(&mut response.ahead), ..Chunk::default() })
+        } else if response.purpose == SyncPurpose::Merge && !response.high_water_mark.is_empty() {
+            Some(Chunk {
+                high_water_mark: mem::take(&mut response.high_water_mark),
+                ..Chunk::default()
+            })
         } else {
             return self.end(content, peer);
         };
@@ -293,7 +296,7 @@ impl Response {
 
     /// A chunk with the next range tombstones, as they were at the start of the response.
     fn range_tombstones_chunk(&mut self, limit: usize) -> Chunk {
-        let mut chunk = Chunk { ahead: self.ahead.clone(), ..Chunk::default() };
+        let mut chunk = Chunk { high_water_mark: self.high_water_mark.clone(), ..Chunk::default() };
         let mut bytes = 0;
         while bytes < limit {
             let Some(range_tombstone) = self.range_tombstones.pop() else { break };
@@ -398,7 +401,7 @@ impl Response {
     fn with_context<S: Store>(&mut self, replica: &Replica<S>, mut chunk: Chunk) -> Chunk {
         debug_assert!(replica.origins().covers_all(&self.seen), "`seen` never shrinks");
         chunk.seen_since = replica.origins().seen_vector().beyond(&self.seen);
-        chunk.ahead = replica.ahead();
+        chunk.high_water_mark = replica.high_water_mark_beyond_seen();
         chunk.reclaimed = replica.reclaimed().beyond(&self.named);
         unite(&mut self.named, &chunk.reclaimed);
         chunk.pending_removals = replica.origins().pending_removals();
@@ -479,13 +482,13 @@ impl Response {
         (!ttl_record.entries.is_empty()).then_some(ttl_record)
     }
 
-    /// Once the response has read its last record, adds the table's latest writes to `ahead`. The
+    /// Once the response has read its last record, adds the table's latest writes to the mark. The
     /// response may contain effects of those writes even if no chunk has them. For example, a value
     /// that was deleted before the scan reached its key is simply missing.
     fn note_end_of_reads<S: Store>(&mut self, replica: &Replica<S>) {
         if self.next.is_none() && self.todo.is_empty() {
-            self.ahead.join(&replica.origins().seen_vector().beyond(&self.seen));
-            self.ahead.join(&replica.ahead());
+            self.high_water_mark.join(&replica.origins().seen_vector().beyond(&self.seen));
+            self.high_water_mark.join(&replica.high_water_mark_beyond_seen());
         }
     }
 

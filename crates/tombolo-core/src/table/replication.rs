@@ -328,8 +328,8 @@ impl<S: Store> Table<S> {
 
     /// Returns the writes that readers may already see in part, although `seen` does not cover
     /// them. The result is empty unless the table is catching up.
-    pub(crate) fn ahead(&self) -> VersionVector {
-        self.content.replica().ahead()
+    pub(crate) fn high_water_mark_beyond_seen(&self) -> VersionVector {
+        self.content.replica().high_water_mark_beyond_seen()
     }
 
     /// Ends the state of catching up, if for `idle_timeout` milliseconds no missing write had a
@@ -344,13 +344,14 @@ impl<S: Store> Table<S> {
         idle_timeout: u64,
         may_arrive: impl Fn(&Self, Dot) -> bool,
     ) -> Option<VersionVector> {
-        let ahead = self.ahead();
+        let high_water_mark = self.high_water_mark_beyond_seen();
         let first = |origin| Dot { origin, seq: self.seen_of(origin) + 1 };
-        let expects_more = ahead.iter().any(|(origin, _)| may_arrive(self, first(origin)));
+        let expects_more =
+            high_water_mark.iter().any(|(origin, _)| may_arrive(self, first(origin)));
         self.content
             .replica_mut()
             .drop_high_water_mark_when_idle(expects_more, now, idle_timeout)
-            .then_some(ahead)
+            .then_some(high_water_mark)
     }
 }
 
@@ -932,8 +933,8 @@ impl<S: Store> Table<S> {
             lacking: origins.iter().map(|origin| origins.live_count(origin)).sum(),
         })];
         if !self.is_consistent() {
-            let ahead = self.content.replica().ahead();
-            opening.push(SyncBody::Chunk(Chunk { ahead, ..Chunk::default() }));
+            let high_water_mark = self.content.replica().high_water_mark_beyond_seen();
+            opening.push(SyncBody::Chunk(Chunk { high_water_mark, ..Chunk::default() }));
         }
         let executed = self.content.executed();
         let mut next = 0;

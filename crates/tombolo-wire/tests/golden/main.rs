@@ -305,7 +305,7 @@ fn sync_chunk() {
     check(
         sync(SyncBody::Chunk(Chunk {
             seen_since,
-            ahead: [(OTHER, 9)].into_iter().collect(),
+            high_water_mark: [(OTHER, 9)].into_iter().collect(),
             reclaimed: Dots::new(),
             pending_removals: Dots::new(),
             keys: vec![key],

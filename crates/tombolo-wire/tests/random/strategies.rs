@@ -280,9 +280,19 @@ fn chunk() -> impl Strategy<Value = Chunk> {
     );
     let lists = (vec(key, 1..6), vec(page, 0..3), vec(remembered(), 0..3));
     let parts = (vector(), vector(), dots(), dots(), lists);
-    parts.prop_map(|(seen_since, ahead, reclaimed, pending_removals, (keys, pages, requests))| {
-        Chunk { seen_since, ahead, reclaimed, pending_removals, keys, pages, requests }
-    })
+    parts.prop_map(
+        |(seen_since, high_water_mark, reclaimed, pending_removals, (keys, pages, requests))| {
+            Chunk {
+                seen_since,
+                high_water_mark,
+                reclaimed,
+                pending_removals,
+                keys,
+                pages,
+                requests,
+            }
+        },
+    )
 }
 
 /// The content of a frame of ops, and that frame with its length.

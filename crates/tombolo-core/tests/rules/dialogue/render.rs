@@ -232,11 +232,11 @@ impl Names {
             true => String::new(),
             false => format!(", seen since {}", self.vector(&chunk.seen_since)),
         };
-        let ahead = match chunk.ahead.is_empty() {
+        let mark = match chunk.high_water_mark.is_empty() {
             true => String::new(),
-            false => format!(", ahead {}", self.vector(&chunk.ahead)),
+            false => format!(", ahead {}", self.vector(&chunk.high_water_mark)),
         };
-        format!("chunk {}{since}{ahead}", list(keys))
+        format!("chunk {}{since}{mark}", list(keys))
     }
 
     /// The text of a notice. `None` if the preceding messages already show the same.
