@@ -59,7 +59,7 @@ impl TargetNode {
         target.write(b"b");
         target.handle(Event::Linked { peer: peer(), site: String::new(), nodes: Vec::new() });
         let history = ConfigHistory::default();
-        target.receive(Message::Declare { name: TABLE.into(), config, history });
+        target.receive(Message::TableConfig { name: TABLE.into(), config, history });
         target.receive(Message::Join(JoinState::Joined));
         target.receive(Message::Attach { table: target.table, seq: 0 });
         target

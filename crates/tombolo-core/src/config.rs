@@ -822,14 +822,14 @@ mod tests {
     use crate::config::Policy;
     use alloc::format;
 
-    fn declared(policy: Policy) -> TableConfig {
+    fn config_with(policy: Policy) -> TableConfig {
         TableConfig { policy, ..TableConfig::default() }
     }
 
     #[test]
     fn of_two_configs_one_wins_everywhere() {
-        let lww = declared(Policy::LastWriterWins);
-        let newest = declared(Policy::Newest);
+        let lww = config_with(Policy::LastWriterWins);
+        let newest = config_with(Policy::Newest);
         let fresh = ConfigHistory::default();
         let one = fresh.wins_over(&lww, &fresh, &newest);
         assert_ne!(one, fresh.wins_over(&newest, &fresh, &lww));
@@ -857,8 +857,8 @@ mod tests {
 
     #[test]
     fn a_config_version_in_between_counts() {
-        let once = ConfigHistory::default().after(&declared(Policy::Newest)).unwrap();
-        let twice = once.after(&declared(Policy::LastWriterWins)).unwrap();
+        let once = ConfigHistory::default().after(&config_with(Policy::Newest)).unwrap();
+        let twice = once.after(&config_with(Policy::LastWriterWins)).unwrap();
         assert!(twice.last_writer_won(0, 2, false) && twice.last_writer_won(1, 1, false));
         assert!(!twice.last_writer_won(0, 0, false) && !twice.last_writer_won(2, 2, false));
         assert!(!twice.last_writer_won(3, 3, true), "not heard of yet");

@@ -69,7 +69,7 @@ pub enum CreateTableError {
 }
 
 impl CreateTableError {
-    /// Maximum number of tables that can be declared.
+    /// Maximum number of tables that can be created.
     pub const MAX_TABLES: usize = 16_384;
 }
 

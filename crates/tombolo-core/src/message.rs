@@ -2,7 +2,7 @@
 //!
 //! # A typical exchange
 //!
-//! When nodes A and B link, each sends a [`Message::Declare`] for each of its tables. If the
+//! When nodes A and B link, each sends a [`Message::TableConfig`] for each of its tables. If the
 //! configs match, A *attaches* B: it sends [`Message::Attach`] with the sequence number at which
 //! its ops start, and from then on sends B every op. B acknowledges each batch with one
 //! [`Message::Ack`]. To get the earlier writes, B requests a sync. A's response is a `Begin`, any
@@ -84,7 +84,7 @@ pub struct Dropped {
 #[derive(Clone, PartialEq, Debug)]
 pub enum Message {
     /// Announces a table that the sender has, with its config.
-    Declare {
+    TableConfig {
         /// The table's name.
         name: String,
         /// The config of the table at the sender.
@@ -93,7 +93,7 @@ pub enum Message {
         history: ConfigHistory,
     },
     /// Announces dropped tables (rule "Dropped tables"). Sent on a new link before the tables are
-    /// declared, and at every drop.
+    /// announced, and at every drop.
     Dropped(Vec<Dropped>),
     /// Says that the sender's next op of the table has the sequence number `seq + 1`. Sent when
     /// replication begins on a link, and again after ops were dropped from a full queue
@@ -163,7 +163,7 @@ pub enum Message {
         body: AtomicMessage,
     },
     /// The sender's progress in joining its cluster (rule "Joining a cluster"). Sent on a new link
-    /// after all tables are declared, and at every change.
+    /// after all tables are announced, and at every change.
     Join(JoinState),
     /// The reply to a node that leaves: the sender's requests no longer depend on the receiver, so
     /// the receiver may stop (rule "Leader leases").
@@ -188,7 +188,7 @@ impl Message {
     /// The table that the message is about; none if it is about the nodes.
     pub fn table(&self) -> Option<TableId> {
         match self {
-            Message::Declare { name, .. } => Some(TableId::of(name)),
+            Message::TableConfig { name, .. } => Some(TableId::of(name)),
             Message::Attach { table, .. }
             | Message::Ack { table, .. }
             | Message::Sync { table, .. }
@@ -621,7 +621,7 @@ pub struct Following {
 impl fmt::Display for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Message::Declare { name, config, .. } => {
+            Message::TableConfig { name, config, .. } => {
                 write!(f, "declare {name}: {config}")
             }
             Message::Dropped(tables) => write!(f, "dropped {} tables", tables.len()),

@@ -136,7 +136,7 @@ async fn a_peer_that_sends_nonsense_is_cut_off_and_named() {
         (
             "names",
             ConnectionKind::Data,
-            message(Message::Declare {
+            message(Message::TableConfig {
                 name: "t\u{1}1\u{1}1".to_owned(),
                 config: TableConfig::last_writer_wins(),
                 history: ConfigHistory::default(),
@@ -245,13 +245,13 @@ async fn records_from_the_far_future_are_replaced_by_later_writes() {
         value: Some(b"future"),
     };
     let op = OpRef { key, entry, replaces: &[], after: &[], request: None };
-    let declare = Message::Declare {
+    let config_message = Message::TableConfig {
         name: "t".to_owned(),
         config: TableConfig::last_writer_wins(),
         history: ConfigHistory::default(),
     };
     let write = |out: &mut Vec<u8>| {
-        encode_message(out, &declare);
+        encode_message(out, &config_message);
         encode_message(out, &Message::Attach { table: id, seq: 0 });
         let mut ops = OpsEncoder::new(id);
         ops.add(&op);
@@ -333,9 +333,12 @@ impl AttachedPeer {
         let config = TableConfig::database(Consistency::Eventual);
         let table = nodes[0].raw_table_with("t", config.clone()).await.unwrap();
         let mut fake = FakePeer::link(&nodes[0], "listener").await.unwrap();
-        let declare =
-            Message::Declare { name: "t".to_owned(), config, history: ConfigHistory::default() };
-        fake.send(ConnectionKind::Data, |out| encode_message(out, &declare)).await;
+        let config_message = Message::TableConfig {
+            name: "t".to_owned(),
+            config,
+            history: ConfigHistory::default(),
+        };
+        fake.send(ConnectionKind::Data, |out| encode_message(out, &config_message)).await;
         let mut listener = AttachedPeer { fake, table, _nodes: nodes };
         while !matches!(
             decode_frame(&listener.next_frame().await).unwrap(),

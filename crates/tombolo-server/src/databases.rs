@@ -19,7 +19,7 @@ use tombolo_node::{Consistency, CreateError, Evict, Node, RawTable, Status, Tabl
 use tombolo_redis::DATABASES;
 use tombolo_redis::acl::INTERNAL_TABLE_PREFIX;
 
-use crate::table_spec::declare;
+use crate::table_spec::open_or_create;
 use crate::timeouts::{ADMIN_TIMEOUT, TABLE_POLL_INTERVAL};
 
 /// Name of the table that clients select as database 0.
@@ -74,7 +74,7 @@ pub(crate) async fn open(
     // A strict table never evicts.
     let evict = if consistency == Consistency::Strict { Evict::default() } else { evict };
     let config = TableConfig { evict, ..TableConfig::database(consistency) };
-    match declare(node, name, config, timeout).await {
+    match open_or_create(node, name, config, timeout).await {
         // The database already exists with another configuration. Clients use it unchanged.
         Err(CreateError::Mismatch(mismatch)) => {
             node.raw_table(name).ok_or(CreateError::Mismatch(mismatch))

@@ -19,7 +19,7 @@ use crate::admin::{AdminFailure, check_not_strict};
 use crate::databases::{
     NUMBERS, default_name, default_number, is_placeholder, recorded, table_name,
 };
-use crate::table_spec::{declare, internal_table_config};
+use crate::table_spec::{internal_table_config, open_or_create};
 use crate::timeouts::ADMIN_TIMEOUT;
 
 /// Returns true if a delete that is too large for one transaction may be split into several. A
@@ -201,7 +201,7 @@ pub(crate) async fn record_numbers(node: &Node) -> Result<(), AdminFailure> {
         let logged = node.admin().strict_table_of(number);
         let present = recorded(node, number).unwrap_or_else(|| default_name(number));
         let Some(name) = logged.filter(|name| *name != present) else { continue };
-        let numbers = declare(node, NUMBERS, internal_table_config(), ADMIN_TIMEOUT).await?;
+        let numbers = open_or_create(node, NUMBERS, internal_table_config(), ADMIN_TIMEOUT).await?;
         numbers.accept_writes_when_full();
         numbers.insert(number.to_string().as_bytes(), name.as_bytes(), None)?;
     }

@@ -212,7 +212,7 @@ pub(crate) fn check_free_memory(node: &Node, name: &str) -> Result<(), tombolo_n
 
 /// Opens or creates a table, and waits until it accepts writes. After `timeout` the table is
 /// returned as it is, so its initial sync may still be running.
-pub(crate) async fn declare(
+pub(crate) async fn open_or_create(
     node: &Node,
     name: &str,
     config: TableConfig,

@@ -44,8 +44,8 @@ impl World {
         // A snapshot that an earlier process began stays incomplete, and this process starts a new
         // one.
         let open = self.disks.open.get(&key).is_some_and(|open| open.process == process);
-        let message = self.procs[process].node.declared(id);
-        let Some(Message::Declare { name, config: table_config, history }) = message else {
+        let message = self.procs[process].node.config_message(id);
+        let Some(Message::TableConfig { name, config: table_config, history }) = message else {
             return;
         };
         if !open {

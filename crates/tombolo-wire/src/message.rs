@@ -25,7 +25,7 @@ use crate::leader::{read_atomic, write_atomic};
 use crate::ops::{OPS, OpsFrame, RELAYED_OPS};
 use crate::read::{DecodeResult, FieldReader};
 use crate::sync::{read_sync_body, write_sync_body};
-use crate::table_config::{ConfigLayout, DECLARE, read_declare, write_declare};
+use crate::table_config::{ConfigLayout, TABLE_CONFIG, read_config_message, write_config_message};
 use crate::write::{self, Tags};
 use tombolo_core::{Dropped, Incarnation, JoinState, Message, Millis, TableId, is_table_name};
 
@@ -184,9 +184,9 @@ pub fn decode_frame(frame: &[u8]) -> Result<Frame<'_>, DecodeError> {
 /// so they must be listed in the order of the encoding.
 fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message> {
     Ok(match kind {
-        DECLARE => {
-            let (name, config, history) = read_declare(reader)?;
-            Message::Declare { name, config, history }
+        TABLE_CONFIG => {
+            let (name, config, history) = read_config_message(reader)?;
+            Message::TableConfig { name, config, history }
         }
         ATTACH => Message::Attach {
             table: read_table(reader.name_frame("attach"))?,
@@ -239,8 +239,8 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
 /// Appends a frame with a message of the replication core.
 pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
     match message {
-        Message::Declare { name, config, history } => framed(out, DECLARE, |out| {
-            write_declare(out, ConfigLayout::Message, name, config, history);
+        Message::TableConfig { name, config, history } => framed(out, TABLE_CONFIG, |out| {
+            write_config_message(out, ConfigLayout::Message, name, config, history);
         }),
         Message::Dropped(tables) => framed(out, DROPPED, |out| {
             write::list(out, tables, |out, Dropped { name, generations }| {

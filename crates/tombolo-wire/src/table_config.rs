@@ -49,7 +49,7 @@ const PAST_ZONAL: u8 = 2;
 const MAX_ARGUMENT_BYTES: usize = 200;
 
 /// The kind of the frame with a table's name and configuration.
-pub(crate) const DECLARE: u8 = 2;
+pub(crate) const TABLE_CONFIG: u8 = 2;
 
 /// The two layouts of the frame with a table's configuration.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,7 +68,9 @@ pub fn encode_backup_config(out: &mut Vec<u8>, name: &str, config: &TableConfig)
     // A table that a restore creates has never been altered, so a backup needs no earlier
     // configurations.
     let versions = ConfigHistory::default();
-    framed(out, DECLARE, |out| write_declare(out, ConfigLayout::Backup, name, config, &versions));
+    framed(out, TABLE_CONFIG, |out| {
+        write_config_message(out, ConfigLayout::Backup, name, config, &versions)
+    });
 }
 
 /// A table's name and configuration, as a backup stores them.
@@ -89,13 +91,13 @@ pub struct BackupTable {
 /// [`DecodeError`] if the frame is anything else.
 pub fn decode_backup_config(frame: &[u8]) -> Result<BackupTable, DecodeError> {
     let mut reader = FieldReader::new("declare", frame);
-    reader.tag("kind of frame", &[(DECLARE, ())])?;
+    reader.tag("kind of frame", &[(TABLE_CONFIG, ())])?;
     let (table, _) = read_table_config(&mut reader, ConfigLayout::Backup)?;
     reader.end()?;
     Ok(table)
 }
 
-pub(crate) fn write_declare(
+pub(crate) fn write_config_message(
     out: &mut Vec<u8>,
     layout: ConfigLayout,
     name: &str,
@@ -127,7 +129,7 @@ pub(crate) fn write_declare(
 }
 
 /// Reads a table configuration in the layout [`ConfigLayout::Message`].
-pub(crate) fn read_declare(
+pub(crate) fn read_config_message(
     reader: &mut FieldReader<'_>,
 ) -> DecodeResult<(String, TableConfig, ConfigHistory)> {
     let (table, versions) = read_table_config(reader, ConfigLayout::Message)?;

@@ -227,7 +227,7 @@ impl Index<TableId> for Replication {
 /// Tables and their peers.
 impl Replication {
     fn of(&mut self, id: TableId) -> &mut TableReplication {
-        self.tables.get_mut(&id).expect("the table is declared")
+        self.tables.get_mut(&id).expect("the table exists")
     }
 
     pub(super) fn add(&mut self, id: TableId) {
@@ -1243,7 +1243,7 @@ impl Replication {
 
     /// Lets the initial sync of a new table go on without the peers that have become unresponsive.
     ///
-    /// Suppose that a client creates a table, and node C is suspended just after it has declared
+    /// Suppose that a client creates a table, and node C is suspended just after it has announced
     /// that table. The other nodes would wait for the records of C until their links time out. But
     /// C has nothing that they need, if one of these is true:
     /// - A responsive peer has an open copy, which has the content of the entire cluster.
@@ -1263,8 +1263,9 @@ impl Replication {
             let is_unresponsive = |peer: &Incarnation| cx.liveness.is_unresponsive(*peer);
             let has_open_source = state.peers().filter(|it| !is_unresponsive(it)).any(&is_open);
             let lacked_table = |peer: Incarnation| {
-                let declared_all = cx.links.get(peer).and_then(|link| link.declared_all);
-                declared_all.is_some_and(|at| at < cx.catalog[id].created)
+                let all_configs_received =
+                    cx.links.get(peer).and_then(|link| link.all_configs_received);
+                all_configs_received.is_some_and(|at| at < cx.catalog[id].created)
             };
             let is_needless =
                 |peer: &Incarnation| has_open_source || lacked_table(*peer) && !is_open(*peer);

@@ -5,7 +5,7 @@
 //!
 //! # Dropped tables
 //!
-//! Suppose that node A drops `carts` while node C is cut off. When C returns, it still declares
+//! Suppose that node A drops `carts` while node C is cut off. When C returns, it still announces
 //! `carts`, and A must not create the table again. So every node remembers how often each name was
 //! dropped, and the higher count wins (rule "Dropped tables"). That count is the table's
 //! *generation*, and is part of its id.
@@ -14,7 +14,7 @@
 //!
 //! # Configs
 //!
-//! A node *declares* a table by sending a peer the table's name and config. A config is *in use*,
+//! A node *announces* a table by sending a peer the table's name and config. A config is *in use*,
 //! or *settled*, once the table has opened under it on some node. A config in use wins over one
 //! that is not.
 //!
@@ -76,8 +76,8 @@ impl CatalogEntry {
     }
 
     /// The message that tells a peer the name and the config of this table.
-    pub(super) fn declare(&self) -> Message {
-        Message::Declare {
+    pub(super) fn config_message(&self) -> Message {
+        Message::TableConfig {
             name: full_name(&self.name, self.generation),
             config: self.config.clone(),
             history: self.history.clone(),
@@ -192,7 +192,7 @@ impl<T: TableHost> Catalog<T> {
             table.set_nodes(self.awaited.clone());
             table.set_roster(Arc::clone(&self.roster));
         });
-        let declared = CatalogEntry {
+        let entry = CatalogEntry {
             name: name.into(),
             generation,
             config: config.clone(),
@@ -202,7 +202,7 @@ impl<T: TableHost> Catalog<T> {
             writable: false,
             mismatches: BTreeMap::new(),
         };
-        self.tables.insert(id, declared);
+        self.tables.insert(id, entry);
         id
     }
 
@@ -213,7 +213,7 @@ impl<T: TableHost> Catalog<T> {
     }
 
     fn of(&mut self, id: TableId) -> &mut CatalogEntry {
-        self.tables.get_mut(&id).expect("the table is declared")
+        self.tables.get_mut(&id).expect("the table exists")
     }
 
     /// Gives a table a new config.

@@ -125,7 +125,7 @@ impl<T: TableHost> Context<T> {
             self.effects.send(to, Message::Dropped(dropped));
         }
         // The message `Join` follows these configs, so the peer knows when it has all of them.
-        self.catalog.iter().for_each(|(_, entry)| self.effects.send(to, entry.declare()));
+        self.catalog.iter().for_each(|(_, entry)| self.effects.send(to, entry.config_message()));
         self.clocks.linked(now, to, &mut self.effects);
     }
 
@@ -188,7 +188,7 @@ impl<T: TableHost> Context<T> {
         });
     }
 
-    /// Creates a table, and declares it to every peer. Returns its id.
+    /// Creates a table, and announces it to every peer. Returns its id.
     pub(super) fn add_table(
         &mut self,
         now: Millis,
@@ -199,7 +199,7 @@ impl<T: TableHost> Context<T> {
         let id = self.catalog.add(now, name, config, history, self.join.has_joined());
         self.update_skipped_peers(id, self.liveness.skipped_by_writers());
         self.show_owners(id);
-        self.declare_to_all(id);
+        self.send_config_to_all(id);
         self.active_tables.wake(id);
         id
     }
@@ -213,16 +213,16 @@ impl<T: TableHost> Context<T> {
         self.update_skipped_peers(table, self.liveness.skipped_by_writers());
         // Send this before `Effect::Adopt`: a peer must know a config version before it gets an op
         // of that version.
-        self.declare_to_all(table);
+        self.send_config_to_all(table);
         let history = history.clone();
         self.effects.push(Effect::Adopt { table, config: config.clone(), history });
         self.effects.notify(Notice::Altered { table, config: config.clone() });
         self.show_owners(table);
     }
 
-    pub(super) fn declare_to_all(&mut self, id: TableId) {
+    pub(super) fn send_config_to_all(&mut self, id: TableId) {
         for to in self.links.peers() {
-            self.effects.send(to, self.catalog[id].declare());
+            self.effects.send(to, self.catalog[id].config_message());
         }
     }
 
@@ -281,7 +281,7 @@ pub(super) fn agree(
             // Send this node's config again. A config under which a table has opened beats one that
             // was never used. The peer may have received this node's config before the table
             // opened, and so believe that its own config wins.
-            cx.effects.send(from, entry.declare());
+            cx.effects.send(from, entry.config_message());
         }
         return if fits { Agreement::Reached } else { Agreement::Mismatch };
     }

@@ -342,11 +342,11 @@ pub enum Notice {
         /// The first node of the other cluster that was linked with this node.
         peer: NodeId,
     },
-    /// A table was created here because a peer declared it.
+    /// A table was created here because a peer announced it.
     Adopted {
         /// The table.
         table: String,
-        /// Name of the peer that declared the table.
+        /// Name of the peer that announced the table.
         peer: String,
     },
     /// A table was dropped, here or elsewhere.

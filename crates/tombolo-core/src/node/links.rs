@@ -21,7 +21,7 @@ pub(super) struct Link {
     pub(super) join: Option<JoinState>,
     /// The time at which `join` was first set. By then, the peer had sent the configs of all tables
     /// that it had.
-    pub(super) declared_all: Option<Millis>,
+    pub(super) all_configs_received: Option<Millis>,
     /// True if the peer has announced that it leaves, and still waits for this node's message
     /// `Released`, which says that no request depends on the peer any more.
     is_leaving: bool,
@@ -50,7 +50,7 @@ impl Links {
             since: now,
             is_remote,
             join: None,
-            declared_all: None,
+            all_configs_received: None,
             is_leaving: false,
             has_released: false,
         };
@@ -69,7 +69,7 @@ impl Links {
     pub(super) fn set_join(&mut self, now: Millis, peer: Incarnation, state: JoinState) {
         if let Some(link) = self.up.get_mut(&peer) {
             link.join = Some(state);
-            link.declared_all.get_or_insert(now);
+            link.all_configs_received.get_or_insert(now);
         }
     }
 

@@ -330,7 +330,7 @@ impl ClusterEncounters {
         now: Millis,
     ) {
         self.0.retain(|encounter| {
-            // The peer's tables may not be declared here yet, so wait for a while in any case.
+            // The peer's tables may not be known here yet, so wait for a while in any case.
             let peer = encounter.peer.incarnation();
             let awaits = |id| {
                 replication[id].has_peer(peer) && !replication[id].has_content_of(cx, id, peer)

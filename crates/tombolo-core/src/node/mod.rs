@@ -15,7 +15,7 @@
 //!
 //! 1. The event `Discovered` yields the effect `Dial`. After the handshake, the driver reports
 //!    `Linked`.
-//! 2. A declares its tables. B creates each table, attaches A (begins to send A its ops), and
+//! 2. A announces its tables. B creates each table, attaches A (begins to send A its ops), and
 //!    requests a sync.
 //! 3. When every table is synced, B has *joined*. Its tables *open*, which yields the effect
 //!    `Writable`.
@@ -35,7 +35,7 @@
 //!
 //! # Terms
 //!
-//! - A node *declares* a table by sending a peer the table's name and config.
+//! - A node *announces* a table by sending a peer the table's name and config.
 //! - A config is *in use* once the table has opened under it on some node. Two configs are
 //!   *incompatible*, a *mismatch*, if neither can be altered into the other.
 //! - A *side* is a group of nodes that stayed connected during a network partition.
@@ -270,8 +270,8 @@ impl<T: TableHost> Node<T> {
             return;
         }
         match message {
-            Message::Declare { name, config, history } => {
-                self.on_declare(now, from, &name, &config, &history);
+            Message::TableConfig { name, config, history } => {
+                self.on_table_config(now, from, &name, &config, &history);
             }
             // Ignore messages about unknown tables. A table that is dropped and created again gets
             // a new id, and one of the two nodes may not have learned of the drop yet.
@@ -308,8 +308,8 @@ impl<T: TableHost> Node<T> {
             Message::Join(state) => {
                 cx.links.set_join(now, from, state);
                 self.encounters.on_join_state(from, state);
-                // The peer has declared all its tables. So tables may now sync from it, or need not
-                // wait for it any longer.
+                // The peer has announced all its tables. So tables may now sync from it, or need
+                // not wait for it any longer.
                 cx.wake_all();
             }
             Message::Released => cx.links.on_released(from),
@@ -571,7 +571,7 @@ impl<T: TableHost> Node<T> {
             // A peer whose merge is blocked may still turn out to be the source of the initial
             // sync. So keep waiting for that peer, unless it is known to be on another side of a
             // partition, or the table has another peer to sync from.
-            let has_declared = state.has_peer(peer)
+            let has_sent_config = state.has_peer(peer)
                 // If the peer has an incompatible config that was never in use, the peer is about
                 // to adopt this node's config, so the first write must wait for the peer.
                 || entry.mismatches.get(&peer).is_some_and(|mismatch| mismatch.is_in_use)
@@ -581,9 +581,9 @@ impl<T: TableHost> Node<T> {
             // is set, the config of this table may still come. That wait needs no timeout, because
             // a peer that sends nothing at all loses its link.
             let since = link.since.max(entry.created);
-            let may_declare = now.since(since) < self.cx.settings.startup_timeout
+            let may_send_config = now.since(since) < self.cx.settings.startup_timeout
                 && !self.cx.liveness.is_unresponsive(peer);
-            link.join.is_none() || !has_declared && may_declare
+            link.join.is_none() || !has_sent_config && may_send_config
         })
     }
 }
@@ -845,7 +845,7 @@ impl<T: TableHost> Node<T> {
             }
             return Ok((id, Vec::new()));
         }
-        // This limit applies only to tables that are created here. Tables that peers declare have
+        // This limit applies only to tables that are created here. Tables that peers announce have
         // the higher limit `MAX_PEER_TABLES`, because all nodes need the same tables.
         if self.cx.catalog.len() >= CreateTableError::MAX_TABLES {
             return Err(CreateTableError::TooMany(name.into()));
@@ -954,10 +954,10 @@ impl<T: TableHost> Node<T> {
             }
             // Send the peers the table's config again. When they first got the config, the table
             // may not have opened yet. They would then have left the name to the strict table.
-            self.cx.declare_to_all(id);
+            self.cx.send_config_to_all(id);
         }
         for ((from, name), (config, history)) in self.strict_names.take_postponed() {
-            self.on_declare(now, from, &name, &config, &history);
+            self.on_table_config(now, from, &name, &config, &history);
         }
         self.cx.effects.take()
     }
@@ -1050,7 +1050,7 @@ impl<T: TableHost> Node<T> {
         self.cx.catalog.remove(id);
     }
 
-    fn on_declare(
+    fn on_table_config(
         &mut self,
         now: Millis,
         from: Incarnation,
@@ -1062,7 +1062,7 @@ impl<T: TableHost> Node<T> {
         if let Err(error) = config.check() {
             return self.refuse_peer(from, base, error);
         }
-        // Only the Raft log creates strict tables, so a correct peer never declares one.
+        // Only the Raft log creates strict tables, so a correct peer never announces one.
         if config.is_strict() {
             return;
         }
@@ -1493,9 +1493,9 @@ impl<T: TableHost> Node<T> {
         self.cx.catalog.dropped()
     }
 
-    /// The `Declare` message of a table, with its current and earlier configs.
-    pub fn declared(&self, id: TableId) -> Option<Message> {
-        self.cx.catalog.get(id).map(CatalogEntry::declare)
+    /// The `TableConfig` message of a table, with its current and earlier configs.
+    pub fn config_message(&self, id: TableId) -> Option<Message> {
+        self.cx.catalog.get(id).map(CatalogEntry::config_message)
     }
 
     /// The views of all tables.
@@ -1503,7 +1503,7 @@ impl<T: TableHost> Node<T> {
         self.cx.catalog.ids().map(|id| self.view(id)).collect()
     }
 
-    /// The view of one table, if it is declared.
+    /// The view of one table, if it is in the catalog.
     pub fn table_view(&self, id: TableId) -> Option<TableView> {
         self.cx.catalog.has(id).then(|| self.view(id))
     }

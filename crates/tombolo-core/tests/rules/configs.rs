@@ -14,7 +14,7 @@ fn receives_config(
     let name = "t".to_owned();
     let config = config.clone();
     let history = history.clone();
-    let message = Message::Declare { name, config, history };
+    let message = Message::TableConfig { name, config, history };
     node.handle(NOW, Event::Received { from: peer().incarnation(), message })
 }
 
@@ -25,7 +25,7 @@ fn sorted() -> TableConfig {
 /// The tables that are declared to the peer.
 fn declared_tables(effects: &[Effect]) -> Vec<String> {
     let names = effects.iter().filter_map(|effect| match effect {
-        Effect::Send { message: Message::Declare { name, .. }, .. } => Some(name.clone()),
+        Effect::Send { message: Message::TableConfig { name, .. }, .. } => Some(name.clone()),
         _ => None,
     });
     names.collect()
@@ -141,7 +141,7 @@ fn a_new_peer_learns_of_dropped_tables_first() {
             |effect: &Effect| matches!(effect, Effect::Send { message, .. } if wanted(message));
         effects.iter().position(sent).expect("it is sent")
     };
-    let declared = position(&|message| matches!(message, Message::Declare { .. }));
+    let declared = position(&|message| matches!(message, Message::TableConfig { .. }));
     assert!(position(&|message| *message == dropped) < declared);
 }
 
@@ -152,7 +152,7 @@ fn a_peer_cannot_declare_tables_without_end() {
     for number in 0..32_768 + 8 {
         let name = format!("t{number}");
         let config = TableConfig::last_writer_wins();
-        let message = Message::Declare { name, config, history: ConfigHistory::default() };
+        let message = Message::TableConfig { name, config, history: ConfigHistory::default() };
         let effects = node.handle(NOW, Event::Received { from: peer().incarnation(), message });
         let is_refusal = |notice: &&&Notice| matches!(notice, Notice::Refused { .. });
         refused += notices(&effects).iter().filter(is_refusal).count();

@@ -26,7 +26,7 @@ fn values_that_expire_one_after_the_other_are_no_lasting_difference() {
     let from = peer().incarnation();
     let config = TableConfig::last_writer_wins();
     let history = ConfigHistory::default();
-    let message = Message::Declare { name: "t".into(), config, history };
+    let message = Message::TableConfig { name: "t".into(), config, history };
     node.handle(NOW, Event::Received { from, message });
     let table = TableId::of("t");
     let seen = node.tables().with(table, |table| {
@@ -52,7 +52,8 @@ fn a_peer_that_is_still_freeing_cleared_elements_is_no_lasting_difference() {
     let mut node = linked();
     let from = peer().incarnation();
     let config = TableConfig::last_writer_wins();
-    let message = Message::Declare { name: "t".into(), config, history: ConfigHistory::default() };
+    let message =
+        Message::TableConfig { name: "t".into(), config, history: ConfigHistory::default() };
     node.handle(NOW, Event::Received { from, message });
     let table = TableId::of("t");
     let seen = node.tables().with(table, |table| {

@@ -34,7 +34,7 @@ pub(crate) fn links(node: &mut Node<Memory>, peer: &NodeId) -> Vec<Effect> {
 
 /// The message that declares the table `t`.
 pub(crate) fn config() -> Message {
-    Message::Declare {
+    Message::TableConfig {
         name: "t".into(),
         config: TableConfig::last_writer_wins(),
         history: ConfigHistory::default(),

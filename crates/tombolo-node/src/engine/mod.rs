@@ -260,8 +260,10 @@ impl Engine {
         }
         let mut node = self.machine.lock();
         let id = node.id_of(name);
-        if let Some(table) =
-            self.tables.named(name).filter(|table| table.id() != id || node.declared(id).is_none())
+        if let Some(table) = self
+            .tables
+            .named(name)
+            .filter(|table| table.id() != id || node.config_message(id).is_none())
         {
             if is_same(&table) || table.config_history().contains_config(&config) {
                 return Ok(Some(table));
@@ -272,7 +274,7 @@ impl Engine {
             return Err(CreateTableError::Mismatch(Box::new(found)));
         }
         let needs_log = TableBackend::of(&config).has_logged_catalog();
-        if node.declared(id).is_none() && (needs_log || self.table(id).is_some()) {
+        if node.config_message(id).is_none() && (needs_log || self.table(id).is_some()) {
             return Ok(None);
         }
         let (id, effects) = node.create(monotonic(), name, config)?;

@@ -26,7 +26,7 @@
 //! A snapshot file is a container (see `container.rs`). Its first block has the [`SnapshotHeader`].
 //! The other blocks have messages of the wire protocol, in this order:
 //!
-//! 1. `Declare`, with the table's name and configuration.
+//! 1. `TableConfig`, with the table's name and configuration.
 //! 2. `Membership`, with the nodes that the writer knew.
 //! 3. A sync response (rule "Syncs"): one `Begin`, any number of `Chunk`s, and one `End`.
 //!
@@ -472,8 +472,10 @@ fn save_table(
 ) -> io::Result<Option<(SavedState, u64)>> {
     loop {
         // The table was dropped after it was listed.
-        let Some((declare, nodes)) = config_and_nodes(engine, table) else { return Ok(None) };
-        let Message::Declare { name, config, history } = &declare else {
+        let Some((config_message, nodes)) = config_and_nodes(engine, table) else {
+            return Ok(None);
+        };
+        let Message::TableConfig { name, config, history } = &config_message else {
             return Ok(None);
         };
         let config_version = history.current();
@@ -515,11 +517,11 @@ fn save_table(
         let Some(stream) = stream else { return Ok(None) };
         // Start again if the table's configuration has changed meanwhile. Otherwise the records
         // could refer to a version of the configuration that the file does not contain.
-        if config_and_nodes(engine, table).is_none_or(|(again, _)| again != declare) {
+        if config_and_nodes(engine, table).is_none_or(|(again, _)| again != config_message) {
             continue;
         }
         let mut file = SnapshotWriter::create(path_of(dir, name), &header(engine))?;
-        file.push(&declare)?;
+        file.push(&config_message)?;
         file.push(&Message::Membership(nodes))?;
         for body in stream {
             let body = body.map_err(|_| io::Error::other(TOO_SLOW))?;
@@ -539,8 +541,8 @@ fn header(engine: &Engine) -> SnapshotHeader {
     }
 }
 
-/// Returns a table's configuration as a `Declare` message, and the membership. `None` if the table
-/// was dropped.
+/// Returns a table's configuration as a `TableConfig` message, and the membership. `None` if the
+/// table was dropped.
 fn config_and_nodes(
     engine: &Engine,
     table: &RawTable,
@@ -549,8 +551,8 @@ fn config_and_nodes(
     // The node machine does not know the configuration of a strict table, so take it from the
     // table.
     let is_named = engine.tables().named(table.name()).is_some_and(|it| it.id() == table.id());
-    let logged = || (is_named && !table.is_dropped()).then(|| table.declare());
-    Some((node.declared(table.id()).or_else(logged)?, node.nodes().to_gossip()))
+    let logged = || (is_named && !table.is_dropped()).then(|| table.config_message());
+    Some((node.config_message(table.id()).or_else(logged)?, node.nodes().to_gossip()))
 }
 
 /// Locks the directory. Waits a while for the previous process to end.
@@ -767,7 +769,7 @@ pub(super) fn check(path: &Path, clusters: &[String]) -> Result<CheckedSnapshot,
     let header = for_each_message(path, clusters, &mut |message| {
         ConcurrentStore::check_pages(&message).map_err(invalid_content)?;
         stage = match (stage, message) {
-            (ExpectedMessage::Table, Message::Declare { name, config, history }) => {
+            (ExpectedMessage::Table, Message::TableConfig { name, config, history }) => {
                 // A copy of a snapshot under another file name would load the table a second time.
                 if path.file_name() != path_of(path, &name).file_name() {
                     return Err(SnapshotError::OtherTable(name));

@@ -178,7 +178,7 @@ fn listed_nodes(engine: &Engine, node: &Node<RegistryHost>) -> Vec<ListedNode> {
 fn table_views(engine: &Engine, node: &Node<RegistryHost>) -> Vec<TableView> {
     let mut logged = engine.tables().all_named();
     logged.retain(|table| {
-        table.backend().has_logged_catalog() && node.declared(table.id()).is_none()
+        table.backend().has_logged_catalog() && node.config_message(table.id()).is_none()
     });
     node.table_views()
         .into_iter()

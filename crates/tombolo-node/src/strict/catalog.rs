@@ -185,7 +185,7 @@ impl Catalog {
             Some(it) if it.config() == *config || it.config_history().contains_config(config) => {
                 it.id()
             }
-            Some(other) => return Err(ChangeError::Mismatch(frame(&other.declare()))),
+            Some(other) => return Err(ChangeError::Mismatch(frame(&other.config_message()))),
             None if self.tables.len() >= tombolo_core::CreateTableError::MAX_TABLES => {
                 return Err(ChangeError::Full);
             }
@@ -265,7 +265,7 @@ pub(super) enum ChangeError {
 /// The result of a change: the version of the catalog that first includes it.
 pub(super) type ChangeResult = Result<u64, ChangeError>;
 
-/// A table's name and configuration, as the log stores them: encoded as a `Declare` message.
+/// A table's name and configuration, as the log stores them: encoded as a `TableConfig` message.
 pub(super) struct LoggedTable {
     pub(super) full_name: String,
     pub(super) config: TableConfig,
@@ -274,7 +274,7 @@ pub(super) struct LoggedTable {
 
 impl LoggedTable {
     pub(super) fn parse(frame: &[u8]) -> io::Result<LoggedTable> {
-        let Message::Declare { name, config, history } = parse(frame)? else {
+        let Message::TableConfig { name, config, history } = parse(frame)? else {
             return Err(malformed());
         };
         Ok(LoggedTable { full_name: name, config, history })
@@ -282,7 +282,7 @@ impl LoggedTable {
 
     pub(super) fn into_frame(self) -> Vec<u8> {
         let LoggedTable { full_name, config, history } = self;
-        frame(&Message::Declare { name: full_name, config, history })
+        frame(&Message::TableConfig { name: full_name, config, history })
     }
 
     pub(super) fn as_new(&self) -> NewTable<'_> {

@@ -352,7 +352,7 @@ impl Strict {
             let (position, records) = table.with_writer(|writer| {
                 (writer.position(), SnapshotStream::begin(writer.table, usize::MAX))
             });
-            (frame(&table.declare()), position, records)
+            (frame(&table.config_message()), position, records)
         };
         let tables: Vec<_> = self.tables().into_iter().map(begin).collect();
         let configs: Vec<&[u8]> = tables.iter().map(|(config, ..)| &config[..]).collect();
@@ -537,7 +537,7 @@ impl Host for GroupHost {
 }
 
 /// The list of strict tables as a Raft snapshot stores it: the metadata, and each table's name and
-/// configuration as an encoded `Declare` message.
+/// configuration as an encoded `TableConfig` message.
 type SavedCatalog<'a> = (CatalogData, Vec<&'a [u8]>);
 
 /// Reads one table's log position and records from a snapshot, and installs them in `table`.

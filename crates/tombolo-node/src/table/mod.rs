@@ -582,9 +582,9 @@ impl RawTable {
     }
 
     /// Returns the message that tells a peer of this table and its configuration.
-    pub(crate) fn declare(&self) -> Message {
+    pub(crate) fn config_message(&self) -> Message {
         let config = self.config();
-        Message::Declare {
+        Message::TableConfig {
             name: self.full_name(),
             config,
             history: (*self.config_history()).clone(),

@@ -270,7 +270,7 @@ impl Link {
                 self.push_ping(monotonic_micros());
                 self.control.push_message(encode)
             }
-            Message::Declare { .. }
+            Message::TableConfig { .. }
             | Message::Dropped(_)
             | Message::Join(_)
             | Message::Released

@@ -37,9 +37,9 @@
 //!
 //! The protocol relies on these orders, and on no others:
 //!
-//! 1. Messages keep their order. For example, `Join` follows the `Declare` of every table.
-//! 2. Nothing overtakes a message. So ops follow the `Declare` and the `Attach` of their table, and
-//!    the chunks of a sync follow its `Begin`.
+//! 1. Messages keep their order. For example, `Join` follows the `TableConfig` of every table.
+//! 2. Nothing overtakes a message. So ops follow the `TableConfig` and the `Attach` of their table,
+//!    and the chunks of a sync follow its `Begin`.
 //! 3. A flow keeps its order. The ops, requests and replies of a table are one flow. So a request
 //!    follows the earlier writes of its sender, and a reply follows the write that it reports.
 //! 4. A piece follows the earlier ops of its table. The piece may contain their results, but only

@@ -142,8 +142,8 @@ pub(super) async fn restore(
     }
     if only.is_none() {
         let server = state.settings.activity.server();
-        let declared = server.as_ref().map_or(&[][..], |server| &server.settings().tables[..]);
-        protect_numbers(&state.node, declared, &mut restore);
+        let configured = server.as_ref().map_or(&[][..], |server| &server.settings().tables[..]);
+        protect_numbers(&state.node, configured, &mut restore);
     }
     // `finish` detects a truncated backup, which the end of the body does not reveal.
     let Restored { tables, down, .. } = restore.finish().await.map_err(restore_error)?;
@@ -231,15 +231,15 @@ fn has_keys(table: &RestoredTable) -> bool {
 /// create `db5`, whose keys never expire.
 ///
 /// So a table keeps its number if the backup lacks the table, or if the setting `tables`
-/// (`declared`) lists it with that number. The exception is a backup with keys in the number's
+/// (`configured`) lists it with that number. The exception is a backup with keys in the number's
 /// default table, here `db5`.
-fn protect_numbers(node: &Node, declared: &[TableSpec], restore: &mut Restore) {
+fn protect_numbers(node: &Node, configured: &[TableSpec], restore: &mut Restore) {
     for number in 1..DATABASES {
         let owner = table_name(node, number);
-        let is_declared =
-            declared.iter().any(|it| it.name() == owner && it.number() == Some(number));
+        let is_configured =
+            configured.iter().any(|it| it.name() == owner && it.number() == Some(number));
         let is_needed = restore.report_of(&default_name(number)).is_some_and(has_keys);
-        if !is_needed && (is_declared || restore.report_of(&owner).is_none()) {
+        if !is_needed && (is_configured || restore.report_of(&owner).is_none()) {
             restore.protect_key(NUMBERS, number.to_string().as_bytes());
         }
     }

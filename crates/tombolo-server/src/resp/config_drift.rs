@@ -25,7 +25,7 @@ pub(super) async fn warn(server: &ServerState) {
         if compared.replace(generation) != Some(generation) {
             of_users = server.users().overruled();
         }
-        let found = [of_users.clone(), of_databases(server), of_declared_tables(server)].concat();
+        let found = [of_users.clone(), of_databases(server), of_configured_tables(server)].concat();
         for text in found.iter().filter(|text| !logged.contains(*text)) {
             tracing::warn!("{text}");
         }
@@ -44,18 +44,18 @@ fn of_databases(server: &ServerState) -> Vec<String> {
         if server.table_name(number) != table.name() {
             continue;
         }
-        let declared = table.config();
+        let table_config = table.config();
         let consistency = server.settings().consistency_of(number);
-        if declared.consistency != consistency {
+        if table_config.consistency != consistency {
             found.push(format!(
                 "--consistency {consistency} does not apply to database {number}, which already \
                  exists and is {}; change the mode with `tombolo alter`. A change to or from \
                  strict requires copying the keys to a new table",
-                declared.consistency
+                table_config.consistency
             ));
         }
         let can_evict = supports_eviction(&table);
-        if let Some(policy) = policy.filter(|policy| *policy != declared.evict) {
+        if let Some(policy) = policy.filter(|policy| *policy != table_config.evict) {
             let remedy = if can_evict {
                 "change it with CONFIG SET maxmemory-policy"
             } else {
@@ -64,7 +64,7 @@ fn of_databases(server: &ServerState) -> Vec<String> {
             found.push(format!(
                 "--maxmemory-policy {policy} does not apply to database {number}, which has {}; \
                  {remedy}",
-                declared.evict
+                table_config.evict
             ));
         }
     }
@@ -72,7 +72,7 @@ fn of_databases(server: &ServerState) -> Vec<String> {
 }
 
 /// Compares the setting `tables` with the tables that the cluster has.
-fn of_declared_tables(server: &ServerState) -> Vec<String> {
+fn of_configured_tables(server: &ServerState) -> Vec<String> {
     let mut found = Vec::new();
     for spec in &server.settings().tables {
         let name = spec.name();

@@ -9,13 +9,15 @@ use tombolo_node::{Filter, Node, RawTable};
 use tombolo_redis::protocol::Failure;
 
 use super::failure;
-use crate::table_spec::{declare, internal_table_config};
+use crate::table_spec::{internal_table_config, open_or_create};
 use crate::timeouts::{ADMIN_TIMEOUT, INTERNAL_TABLE_POLL_INTERVAL};
 
 /// Opens an internal table, or creates it. Internal tables are `eventual`, so that a node can
 /// change them without a leader.
 pub(crate) async fn internal_table(node: &Node, name: &str) -> Result<RawTable, Failure> {
-    declare(node, name, internal_table_config(), ADMIN_TIMEOUT).await.map_err(failure::of_create)
+    open_or_create(node, name, internal_table_config(), ADMIN_TIMEOUT)
+        .await
+        .map_err(failure::of_create)
 }
 
 /// Fails with `LOADING` while this node is not ready, and may not have received all records of the

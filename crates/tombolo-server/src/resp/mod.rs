@@ -198,7 +198,7 @@ async fn listen(
     let mut keeping_policy = pin!(server::keep_policy(Arc::clone(&server)));
     let _following = AbortOnDropHandle::new(task::spawn(follow_cluster(Arc::clone(&server))));
     let watching = AbortOnDropHandle::new(task::spawn(watch_master(Arc::clone(&server))));
-    let _creating = create_declared_tables(&server, &shutdown).await;
+    let _creating = create_configured_tables(&server, &shutdown).await;
     let mut seconds = tokio::time::interval(HOUSEKEEPING_INTERVAL);
     let mut failures = AcceptFailures::new("Redis");
     let mut backlog = AcceptBacklog::default();
@@ -252,7 +252,7 @@ fn end_second(server: &ServerState, totals: &mut [u64; 3]) {
 /// Spawns a task that creates each table in [`RespSettings::tables`], and waits briefly until the
 /// tables exist. The server accepts no connections meanwhile, so a longer wait would lock out the
 /// operator and the clients of other tables. Dropping the result aborts the tasks.
-async fn create_declared_tables(
+async fn create_configured_tables(
     server: &Arc<ServerState>,
     shutdown: &CancellationToken,
 ) -> TaskSet<()> {
@@ -261,7 +261,8 @@ async fn create_declared_tables(
         let server = Arc::clone(server);
         tasks.spawn(async move {
             let pending = server.pending_tables();
-            table_creation::create_declared(server.node(), server.settings(), pending, &spec).await;
+            table_creation::create_configured(server.node(), server.settings(), pending, &spec)
+                .await;
         });
     }
     let created = timeout(STARTUP_TABLES_TIMEOUT, server.pending_tables().wait_for_all());

@@ -26,7 +26,7 @@
 //! On a new cluster, or after a restart without data directories, a client could send `SELECT 4`
 //! and write before anybody has created the table that should have the number 4. The setting
 //! `tables` prevents that: the node runs one create for each entry once it has joined its cluster
-//! ([`create_declared`]). The cluster's state wins over the setting: an existing table is never
+//! ([`create_configured`]). The cluster's state wins over the setting: an existing table is never
 //! altered, and a number is never taken from a table with data. `config_drift` warns of such
 //! differences.
 //!
@@ -54,7 +54,7 @@ use crate::databases::{
 };
 use crate::lock::lock;
 use crate::strict_tables;
-use crate::table_spec::{TableSpec, declare, internal_table_config};
+use crate::table_spec::{TableSpec, internal_table_config, open_or_create};
 use crate::timeouts::{
     ADMIN_TIMEOUT, CREATE_RETRY_INTERVAL, FUNCTION_POLL_INTERVAL, TABLE_POLL_INTERVAL,
 };
@@ -192,7 +192,7 @@ impl CreateRequest<'_> {
         let CreateRequest { node, name, config, .. } = *self;
 
         strict_tables::check_name(node, name, config, |number| self.is_fixed(number))?;
-        declare(node, name, config.clone(), ADMIN_TIMEOUT).await?;
+        open_or_create(node, name, config.clone(), ADMIN_TIMEOUT).await?;
         Ok(())
     }
 
@@ -237,7 +237,7 @@ async fn record_number(
     name: &str,
     timeout: Duration,
 ) -> Result<(), AdminFailure> {
-    let numbers = declare(node, NUMBERS, internal_table_config(), ADMIN_TIMEOUT).await?;
+    let numbers = open_or_create(node, NUMBERS, internal_table_config(), ADMIN_TIMEOUT).await?;
     numbers.accept_writes_when_full();
     let put = Edit::Put { value: name.as_bytes().into(), expiry: Expiry::Default };
     let key = number.to_string().into_bytes();
@@ -266,7 +266,7 @@ fn taken(number: u8, owner: &str) -> AdminFailure {
 
 /// Creates one table from the setting `tables`, and retries for as long as that takes. Each table
 /// has its own task, so that a strict table without a majority delays no other table.
-pub(super) async fn create_declared(
+pub(super) async fn create_configured(
     node: &Node,
     settings: &RespSettings,
     pending: &PendingTables,

@@ -83,19 +83,19 @@ fn remembered() -> ExecutedRequest {
     }
 }
 
-fn declare(config: TableConfig, past: Vec<PastConfig>) -> Message {
+fn config_message(config: TableConfig, past: Vec<PastConfig>) -> Message {
     let history = ConfigHistory::from_past(past, true).unwrap();
-    Message::Declare { name: "users".to_owned(), config, history }
+    Message::TableConfig { name: "users".to_owned(), config, history }
 }
 
 #[test]
-fn declare_by_default() {
-    let message = declare(TableConfig::last_writer_wins(), Vec::new());
+fn table_config_by_default() {
+    let message = config_message(TableConfig::last_writer_wins(), Vec::new());
     check(message, "12000000 02 05 7573657273 01 01 01 01 00 00 00 00 00 00 01");
 }
 
 #[test]
-fn declare_with_everything() {
+fn table_config_with_everything() {
     let per = Some("/id".to_owned());
     let config = TableConfig {
         kind: Kind::Bag,
@@ -113,7 +113,7 @@ fn declare_with_everything() {
         PastConfig { config: 0x0a, last_writer_wins: false, is_zonal: true },
     ];
     check(
-        declare(config, past),
+        config_message(config, past),
         "2e000000 02 05 7573657273 03 04 02 2f76 01 03 2f6964 02 02 ac02 01 ac02 07 01 \
          02 0102030405060708 01 0a00000000000000 02 01",
     );
@@ -123,7 +123,8 @@ fn declare_with_everything() {
 fn every_kind_and_policy() {
     let kinds = [(Kind::Set, "01"), (Kind::OrderedSet, "02"), (Kind::Bag, "03")];
     for (kind, golden) in kinds {
-        let message = declare(TableConfig { kind, ..TableConfig::last_writer_wins() }, Vec::new());
+        let message =
+            config_message(TableConfig { kind, ..TableConfig::last_writer_wins() }, Vec::new());
         check(
             message,
             &format!("12000000 02 05 7573657273 {golden} 01 01 01 00 00 00 00 00 00 01"),
@@ -148,7 +149,7 @@ fn every_kind_and_policy() {
         assert!(has_case, "the policy {policy} has no golden bytes here");
     }
     for (policy, length, golden) in cases {
-        let message = declare(TableConfig { policy, ..TableConfig::default() }, Vec::new());
+        let message = config_message(TableConfig { policy, ..TableConfig::default() }, Vec::new());
         check(
             message,
             &format!("{length}000000 02 05 7573657273 01 {golden} 01 01 00 00 00 00 00 00 01"),
@@ -197,12 +198,15 @@ fn sync(body: SyncBody) -> Message {
 }
 
 #[test]
-fn declare_zonal() {
+fn table_config_zonal() {
     let zonal = TableConfig {
         consistency: tombolo_core::Consistency::Zonal,
         ..TableConfig::last_writer_wins()
     };
-    check(declare(zonal, Vec::new()), "12000000 02 05 7573657273 01 01 01 01 00 03 00 00 00 00 01");
+    check(
+        config_message(zonal, Vec::new()),
+        "12000000 02 05 7573657273 01 01 01 01 00 03 00 00 00 00 01",
+    );
 }
 
 #[test]

@@ -99,7 +99,7 @@ fn decode_records(ops: OpsFrame<'_>, frame: &[u8]) {
 /// Checks the invariants that the core relies on in every decoded message.
 fn assert_invariants(message: &Message) {
     match message {
-        Message::Declare { config: TableConfig { policy, .. }, history, .. } => {
+        Message::TableConfig { config: TableConfig { policy, .. }, history, .. } => {
             assert_eq!(policy.to_string().parse().as_ref(), Ok(policy));
             assert!(history.past().len() <= ConfigHistory::MAX_ALTERATIONS);
         }

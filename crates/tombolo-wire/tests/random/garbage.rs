@@ -129,7 +129,7 @@ proptest! {
         let name = "t".to_owned();
         let history = ConfigHistory::default();
         let mut out = Vec::new();
-        encode_message(&mut out, &Message::Declare { name, config, history });
+        encode_message(&mut out, &Message::TableConfig { name, config, history });
         prop_assert_eq!(decode_frame(&out[4..]).is_ok(), good);
     }
 

@@ -480,7 +480,7 @@ pub fn message() -> impl Strategy<Value = Message> {
     let table_name = "\\PC{1,30}(\u{2}[1-9])?";
     prop_oneof![
         2 => (table_name, table_config(), config_versions()).prop_map(|(name, config, versions)| {
-            Message::Declare { name, config, history: versions }
+            Message::TableConfig { name, config, history: versions }
         }),
         1 => (table(), seq()).prop_map(|(table, seq)| Message::Attach { table, seq }),
         1 => (table(), seq()).prop_map(|(table, seq)| Message::Ack { table, seq }),

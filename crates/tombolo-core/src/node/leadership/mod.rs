@@ -108,7 +108,7 @@ impl<T: TableHost> RequestContext for TableSummary<'_, T> {
 
 impl Leaders {
     fn of(&mut self, table: TableId) -> &mut TableLeadership {
-        self.tables.get_mut(&table).expect("the table is declared")
+        self.tables.get_mut(&table).expect("the table exists")
     }
 
     pub(super) fn add(&mut self, table: TableId) {
@@ -127,7 +127,7 @@ impl Leaders {
 
     /// Forgets a table, and ends its requests.
     pub(super) fn remove(&mut self, table: TableId, effects: &mut Effects) {
-        self.tables.remove(&table).expect("the table is declared").requests.end(effects);
+        self.tables.remove(&table).expect("the table exists").requests.end(effects);
     }
 
     pub(super) fn prefer(&mut self) {

@@ -125,7 +125,7 @@ impl Names {
     /// Returns the text of a message that `from` sends to `to`.
     pub fn message(&self, from: Incarnation, to: Incarnation, message: &Message) -> String {
         match message {
-            Message::Declare { name, config, history } => match history.current() {
+            Message::TableConfig { name, config, history } => match history.current() {
                 0 => format!("declare {name}: {config}"),
                 times => format!("declare {name}: {config}, altered {times} times"),
             },
