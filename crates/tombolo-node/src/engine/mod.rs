@@ -33,7 +33,6 @@ pub(crate) mod tasks;
 use crate::callback::Callbacks;
 use crate::clock::{self, monotonic};
 use crate::error::StopReason;
-use crate::leader::{Procedures, Sequencer};
 use crate::lifecycle::Lifecycle;
 use crate::links::{Links, Unflushed};
 use crate::membership::admission::Admission;
@@ -42,6 +41,7 @@ use crate::membership::upgrade::Upgrade;
 use crate::membership::{ExpectedSize, Membership, PriorKnowledge};
 use crate::node_machine::NodeMachine;
 use crate::registry::{RegistryHost, TableIndex, TableRegistry};
+use crate::sequencer::{Procedures, Sequencer};
 use crate::table::backend::TableBackend;
 use crate::table::{NodeResources, RawTable};
 use crate::transport::Mesh;
@@ -260,8 +260,10 @@ impl Engine {
         }
         let mut node = self.machine.lock();
         let id = node.id_of(name);
-        if let Some(table) =
-            self.tables.named(name).filter(|table| table.id() != id || node.declared(id).is_none())
+        if let Some(table) = self
+            .tables
+            .named(name)
+            .filter(|table| table.id() != id || node.config_message(id).is_none())
         {
             if is_same(&table) || table.config_history().contains_config(&config) {
                 return Ok(Some(table));
@@ -272,7 +274,7 @@ impl Engine {
             return Err(CreateTableError::Mismatch(Box::new(found)));
         }
         let needs_log = TableBackend::of(&config).has_logged_catalog();
-        if node.declared(id).is_none() && (needs_log || self.table(id).is_some()) {
+        if node.config_message(id).is_none() && (needs_log || self.table(id).is_some()) {
             return Ok(None);
         }
         let (id, effects) = node.create(monotonic(), name, config)?;

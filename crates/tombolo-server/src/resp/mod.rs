@@ -51,10 +51,12 @@ mod failure;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod internal_tables;
+mod invalidations;
 mod libraries;
 mod node_events;
 mod notify;
 pub(crate) mod risky_uses;
+mod scheduler;
 mod scripts;
 pub(crate) mod server;
 pub(crate) mod session;
@@ -92,11 +94,12 @@ use crate::timeouts::{
     SENTINEL_CHECK_INTERVAL, SHUTDOWN_GRACE_PERIOD, STARTUP_TABLES_TIMEOUT, TCP_KEEPALIVE_IDLE,
 };
 use acl::{AclFile, AclFileError};
-use clients::{ClientInfo, in_order};
+use clients::ClientInfo;
 use commands::TABLE;
 use connection::Connection;
 use failover::{Candidacy, Fencing, Sentinel};
 use internal_tables::keep_saved;
+use scheduler::in_order;
 use server::ServerState;
 
 /// The reply to clients that connect while the node waits for database 0.
@@ -195,7 +198,7 @@ async fn listen(
     let mut keeping_policy = pin!(server::keep_policy(Arc::clone(&server)));
     let _following = AbortOnDropHandle::new(task::spawn(follow_cluster(Arc::clone(&server))));
     let watching = AbortOnDropHandle::new(task::spawn(watch_master(Arc::clone(&server))));
-    let _creating = create_declared_tables(&server, &shutdown).await;
+    let _creating = create_configured_tables(&server, &shutdown).await;
     let mut seconds = tokio::time::interval(HOUSEKEEPING_INTERVAL);
     let mut failures = AcceptFailures::new("Redis");
     let mut backlog = AcceptBacklog::default();
@@ -249,7 +252,7 @@ fn end_second(server: &ServerState, totals: &mut [u64; 3]) {
 /// Spawns a task that creates each table in [`RespSettings::tables`], and waits briefly until the
 /// tables exist. The server accepts no connections meanwhile, so a longer wait would lock out the
 /// operator and the clients of other tables. Dropping the result aborts the tasks.
-async fn create_declared_tables(
+async fn create_configured_tables(
     server: &Arc<ServerState>,
     shutdown: &CancellationToken,
 ) -> TaskSet<()> {
@@ -258,7 +261,8 @@ async fn create_declared_tables(
         let server = Arc::clone(server);
         tasks.spawn(async move {
             let pending = server.pending_tables();
-            table_creation::create_declared(server.node(), server.settings(), pending, &spec).await;
+            table_creation::create_configured(server.node(), server.settings(), pending, &spec)
+                .await;
         });
     }
     let created = timeout(STARTUP_TABLES_TIMEOUT, server.pending_tables().wait_for_all());

@@ -280,9 +280,19 @@ fn chunk() -> impl Strategy<Value = Chunk> {
     );
     let lists = (vec(key, 1..6), vec(page, 0..3), vec(remembered(), 0..3));
     let parts = (vector(), vector(), dots(), dots(), lists);
-    parts.prop_map(|(seen_since, ahead, reclaimed, pending_removals, (keys, pages, requests))| {
-        Chunk { seen_since, ahead, reclaimed, pending_removals, keys, pages, requests }
-    })
+    parts.prop_map(
+        |(seen_since, high_water_mark, reclaimed, pending_removals, (keys, pages, requests))| {
+            Chunk {
+                seen_since,
+                high_water_mark,
+                reclaimed,
+                pending_removals,
+                keys,
+                pages,
+                requests,
+            }
+        },
+    )
 }
 
 /// The content of a frame of ops, and that frame with its length.
@@ -470,7 +480,7 @@ pub fn message() -> impl Strategy<Value = Message> {
     let table_name = "\\PC{1,30}(\u{2}[1-9])?";
     prop_oneof![
         2 => (table_name, table_config(), config_versions()).prop_map(|(name, config, versions)| {
-            Message::Declare { name, config, history: versions }
+            Message::TableConfig { name, config, history: versions }
         }),
         1 => (table(), seq()).prop_map(|(table, seq)| Message::Attach { table, seq }),
         1 => (table(), seq()).prop_map(|(table, seq)| Message::Ack { table, seq }),
@@ -568,7 +578,7 @@ fn refusal() -> impl Strategy<Value = Refusal> {
         }),
         Just(Refusal::OneSelf),
         Just(Refusal::Cut),
-        Just(Refusal::Barred),
+        Just(Refusal::Banned),
         Just(Refusal::AlreadyLinked),
         Just(Refusal::Damaged),
         any::<(u64, u64)>().prop_map(|(length, limit)| Refusal::TooLarge { length, limit }),

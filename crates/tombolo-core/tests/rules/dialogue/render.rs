@@ -125,7 +125,7 @@ impl Names {
     /// Returns the text of a message that `from` sends to `to`.
     pub fn message(&self, from: Incarnation, to: Incarnation, message: &Message) -> String {
         match message {
-            Message::Declare { name, config, history } => match history.current() {
+            Message::TableConfig { name, config, history } => match history.current() {
                 0 => format!("declare {name}: {config}"),
                 times => format!("declare {name}: {config}, altered {times} times"),
             },
@@ -232,11 +232,11 @@ impl Names {
             true => String::new(),
             false => format!(", seen since {}", self.vector(&chunk.seen_since)),
         };
-        let ahead = match chunk.ahead.is_empty() {
+        let mark = match chunk.high_water_mark.is_empty() {
             true => String::new(),
-            false => format!(", ahead {}", self.vector(&chunk.ahead)),
+            false => format!(", ahead {}", self.vector(&chunk.high_water_mark)),
         };
-        format!("chunk {}{since}{ahead}", list(keys))
+        format!("chunk {}{since}{mark}", list(keys))
     }
 
     /// The text of a notice. `None` if the preceding messages already show the same.
