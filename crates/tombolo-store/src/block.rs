@@ -162,7 +162,10 @@ pub(crate) unsafe fn free(block: NonNull<u8>, length: usize) {
         // SAFETY: The caller guarantees the size class, and no longer uses the block.
         unsafe { blocks.push(block, class) }
     };
-    if let Ok(Some(())) = CACHE.try_with(keep) {
+    // A cached block is still allocated, so Miri would not notice a use after free. Under Miri,
+    // only the unit tests use the cache.
+    let uses_cache = cfg!(any(test, not(miri)));
+    if uses_cache && let Ok(Some(())) = CACHE.try_with(keep) {
         return;
     }
     let layout = layout(class_bytes(class));

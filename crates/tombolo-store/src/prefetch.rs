@@ -18,7 +18,8 @@ pub(crate) fn prefetch_line<T>(at: *const T) {
         // SAFETY: A prefetch is a hint without any effect that a program can observe.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(at.cast()) };
     }
-    #[cfg(target_arch = "aarch64")]
+    // Miri cannot run assembly.
+    #[cfg(all(target_arch = "aarch64", not(miri)))]
     // SAFETY: A prefetch is a hint without any effect that a program can observe.
     unsafe {
         core::arch::asm!(
@@ -27,6 +28,6 @@ pub(crate) fn prefetch_line<T>(at: *const T) {
             options(nostack, preserves_flags, readonly),
         );
     }
-    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    #[cfg(not(any(target_arch = "x86_64", all(target_arch = "aarch64", not(miri)))))]
     let _ = at;
 }
