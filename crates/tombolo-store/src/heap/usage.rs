@@ -154,6 +154,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_counted_block_keeps_its_content_when_it_grows() {
+        let short = Layout::new::<[u64; 2]>();
+        let long = Layout::new::<[u64; 100]>();
+        // SAFETY: The layouts are not empty. Each block is used within its layout, and freed once.
+        unsafe {
+            CountedSystem.dealloc(CountedSystem.alloc(short), short);
+            let block = CountedSystem.alloc_zeroed(short);
+            block.write(7);
+            let grown = CountedSystem.realloc(block, short, long.size());
+            assert_eq!(grown.cast::<[u8; 2]>().read(), [7, 0]);
+            CountedSystem.dealloc(grown, long);
+        }
+    }
+
+    #[test]
     fn threads_may_free_what_others_allocated() {
         let size = 1 << 40;
         let before = allocated_elsewhere();

@@ -828,6 +828,42 @@ mod tests {
     }
 
     #[test]
+    fn a_copy_of_a_key_entry_outlives_the_original() {
+        let version = entry(Some(b"text"), Some(5), Some(7));
+        let small = Record::packed(b"key", Anchor::NONE, b"page", &[]);
+        let indirect =
+            Record::indirect_collection(b"key", Indirect::pending(None, None, &Arc::default()));
+        for (collection, value) in [(small, &b"page"[..]), (indirect, b"")] {
+            let original = Record::key_entry(Some(Record::new(b"key", version)), Some(collection));
+            let copy = original.expect("it has both parts").copy();
+            assert_eq!((copy.key(), copy.value()), (&b"key"[..], value));
+            assert_eq!(copy.string().map(Record::entry), Some(version));
+        }
+    }
+
+    /// The map has one shard, so that a few records make it grow and shrink. Miri needs that.
+    #[test]
+    fn a_record_stays_readable_while_its_map_grows_and_shrinks() {
+        let version = entry(Some(b"value"), None, None);
+        let (mut writer, map) = crate::map::Map::open(0, 0, 1);
+        writer.slot(b"stays").put(Record::new(b"stays", version));
+        std::thread::scope(|scope| {
+            let writing = scope.spawn(move || {
+                for is_growing in [true, false] {
+                    for key in (0..30).map(|number| [number]) {
+                        writer.slot(&key).set(is_growing.then(|| Record::new(&key, version)));
+                        writer.slot(b"stays").put(Record::new(b"stays", version));
+                    }
+                    writer.free_removed();
+                }
+            });
+            while !writing.is_finished() {
+                assert_eq!(map.pin().get(b"stays").expect("it stays").entry(), version);
+            }
+        });
+    }
+
+    #[test]
     fn the_lfu_counter_does_not_disturb_the_reference_count() {
         let record = Record::new(b"key", entry(Some(b"value"), None, None));
         let often = LfuCounter::from_bits(15);

@@ -9,8 +9,12 @@ use tombolo_data::encoding::{CollectionType, Subkey};
 use tombolo_data::time::ClockOffset;
 use tombolo_store::{KeyOrder, Reader, SnapshotUnit};
 
-/// Numbers of fields that make a small collection and a large one.
+/// Numbers of fields that make a small collection and a large one. Miri is too slow for the large
+/// one.
+#[cfg(not(miri))]
 const SIZES: [usize; 2] = [2, 600];
+#[cfg(miri)]
+const SIZES: [usize; 1] = [2];
 
 fn field(key: &[u8], name: usize) -> Vec<u8> {
     Subkey::element(CollectionType::Hash, key, &name.to_be_bytes()).to_bytes()

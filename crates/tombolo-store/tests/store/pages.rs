@@ -163,6 +163,7 @@ fn unpacked(page: &ChunkPage) -> PageRecords {
 }
 
 fn collections(max_elements: usize) -> impl Strategy<Value = Entries> {
+    let max_elements = if cfg!(miri) { 40 } else { max_elements };
     let numbers = |limit| prop::collection::vec((0..4_000_u64, any::<u16>()), 1..limit);
     let deadline = prop::option::of(prop::sample::select(&[501, 900, 9_000][..]));
     let sizes = prop_oneof![numbers(20), numbers(max_elements)];

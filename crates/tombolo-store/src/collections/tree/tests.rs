@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 
 type Model = BTreeMap<(u64, Vec<u8>), Vec<u8>>;
 
+/// Number of random changes in one case. The few that Miri has time for fill several leaves.
+const STEPS: std::ops::Range<usize> = if cfg!(miri) { 40..50 } else { 1..3_000 };
+
 fn put(tree: &mut Tree, order: u64, name: &[u8], value: Option<&[u8]>) {
     let sort_key = SortKey { order, name };
     match value {
@@ -42,7 +45,7 @@ proptest! {
 
     #[test]
     fn a_tree_behaves_like_an_ordered_map_with_ranks(
-        steps in prop::collection::vec((0..30_u64, 0..60_u8, 0..5_u32, 0..13_usize), 1..3_000),
+        steps in prop::collection::vec((0..30_u64, 0..60_u8, 0..5_u32, 0..13_usize), STEPS),
     ) {
         let mut tree = Tree::default();
         let mut model = Model::new();

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use tombolo_core::{Dot, EntryRef, Incarnation, KeyCursor, Millis, Store, Timestamp, WriteMeta};
 use tombolo_store::{ConcurrentStore, KeyOrder, Reader, TableMemory};
 
-/// Duration of the tests in which a writer and a reader run concurrently.
-const CONCURRENT_RUN_TIME: Duration = Duration::from_millis(300);
+/// Duration of the tests in which a writer and a reader run concurrently. Under Miri, a single
+/// write can take a second.
+const CONCURRENT_RUN_TIME: Duration = Duration::from_millis(if cfg!(miri) { 15_000 } else { 300 });
 
 pub const NOW: Millis = Millis(1_000);
 
