@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use std::alloc::Layout;
 use std::cell::Cell;
 use std::iter::successors;
+use std::marker::PhantomPinned;
 use std::ops::Range;
 use std::ptr::{NonNull, null_mut};
 use std::task::Waker;
@@ -334,6 +335,10 @@ struct Mapping {
     start: *mut u8,
     size: usize,
     is_taken: Cell<bool>,
+    /// Free blocks point into the `Dlmalloc` that contains this field, and it writes through these
+    /// pointers while it has `&mut self`. That is undefined behaviour if it is `Unpin`, because the
+    /// compiler then assumes that `&mut self` is the only way to reach it.
+    _is_aliased: PhantomPinned,
 }
 
 // SAFETY: The mapping belongs to one arena, and to no thread.
@@ -376,7 +381,8 @@ impl Arena {
     pub(super) fn new(size: usize) -> Option<Arena> {
         let size = size.next_multiple_of(HUGE_PAGE);
         let start = pages::map_huge(size)?.as_ptr();
-        let mapping = Mapping { start, size, is_taken: Cell::new(false) };
+        let mapping =
+            Mapping { start, size, is_taken: Cell::new(false), _is_aliased: PhantomPinned };
         let blocks = Box::new(Dlmalloc::new_with_allocator(mapping));
         Some(Arena { blocks, addresses: start.addr()..start.addr() + size, used: 0, touched: 0 })
     }

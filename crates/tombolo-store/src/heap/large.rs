@@ -7,6 +7,7 @@ use super::pages::{self, PAGE, discard, unmap};
 use dlmalloc::{Allocator, Dlmalloc};
 use parking_lot::Mutex;
 use std::alloc::Layout;
+use std::marker::PhantomPinned;
 use std::ptr::null_mut;
 
 /// Size of the mappings from which records are allocated. Records share mappings, because the
@@ -16,7 +17,7 @@ const MAPPING: usize = 64 * 1024 * 1024;
 /// The part of the heap for large records, shared by all tables.
 static HEAP: Mutex<Dlmalloc<Source>> = Mutex::new(
     const {
-        let mut heap = Dlmalloc::new_with_allocator(Source);
+        let mut heap = Dlmalloc::new_with_allocator(Source(PhantomPinned));
         assert!(heap.set_granularity(MAPPING));
         heap
     },
@@ -46,8 +47,9 @@ pub(super) unsafe fn dealloc(block: *mut u8, layout: Layout) {
     unsafe { HEAP.lock().free(block, layout.size(), layout.align()) }
 }
 
-/// The source of the heap's memory.
-struct Source;
+/// The source of the heap's memory. It must not be `Unpin`, for the same reason as `Mapping` in
+/// `arenas.rs`.
+struct Source(PhantomPinned);
 
 // SAFETY: `map` returns zeroed memory of the stated length that nothing else uses. It is a
 // mapping, so that any part of it that consists of whole pages can be returned.
