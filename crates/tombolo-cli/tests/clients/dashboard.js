@@ -146,7 +146,8 @@ async function seeMissingAcks(page, redis) {
   await verdict(other, "healthy");
   for (const peer of ["n1", "n3"]) await request(ports[1], `fault-injection/cut?peer=${peer}`);
   await service(other, /writes not acknowledged .*default \(DB 0\).* NOACK.* only 1 /).waitFor();
-  assert.equal(await service(other, "writes accepted").count(), 0);
+  // The strict table follows later, once Raft has noticed that the majority is lost.
+  await service(other, "writes accepted").waitFor({ state: "detached" });
   await redis.select(0);
   const write = () => redis.set("unacknowledged", "1").catch((error) => error.message);
   await until("a write gets NOACK", async () => (await write()).startsWith("NOACK"));
