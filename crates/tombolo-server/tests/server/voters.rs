@@ -208,7 +208,7 @@ struct CutAtChange(Node, &'static str);
 
 impl<S: tracing::Subscriber> Layer<S> for CutAtChange {
     fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
-        if event.metadata().target() == "tombolo_raft::manager::membership" {
+        if format!("{event:?}").contains("the voters of the strict tables change") {
             self.0.admin().cut(self.1).unwrap();
         }
     }
