@@ -15,8 +15,9 @@ import time
 
 import redis
 
+from clients import Connection, pack
 from nodes import Nodes, processor_time, wait_for
-from sessions import LEFT, RIGHT, Connection, encode
+from sessions import LEFT, RIGHT, pipeline
 
 BASE = int(os.environ.get("PORTS", "8730"))
 ELEMENTS = [f"{number}{'v' * 60}" for number in range(10)]
@@ -42,7 +43,7 @@ def fill(nodes, node, kind, is_enough):
     count = 0
     while not is_enough(count):
         commands = [it for at in range(500) for it in TYPES[kind](f"{node}:{count + at}")]
-        connection.call(b"".join(encode(*it) for it in commands), len(commands))
+        pipeline(connection, pack(commands), len(commands))
         count += 500
     return count
 
@@ -53,7 +54,7 @@ def write(port, is_over):
     longest = refused = 0
     while not is_over.wait(0.1):
         began = time.monotonic()
-        refused += connection.call(encode("SET", port, time.time()), 1) != [b"+OK"]
+        refused += connection.call("SET", port, time.time()) != b"OK"
         longest = max(longest, time.monotonic() - began)
     return longest, refused
 
