@@ -418,3 +418,9 @@ fn two_clocks_that_are_wrong_one_after_the_other_form_no_majority() {
 fn an_eviction_ends_a_ttl_update_that_it_has_seen_as_a_repetition() {
     passes(23_045_056);
 }
+
+/// A type conflict has made a collection of five elements large on the responder of a sync.
+#[test]
+fn a_leaf_with_a_few_rows_takes_no_more_memory_than_its_estimate() {
+    passes(24_146_508);
+}

@@ -256,6 +256,14 @@ impl OpenCollection {
             self.is_edited |= self.collection.is_some();
             return self.collection.is_some();
         }
+        // A peer's leaf with a few rows is no reason for a tree, which takes more memory than the
+        // size estimate of the sync expects. Merged one by one, the rows enlarge the collection
+        // only if they must.
+        let has_few_rows = page.pages.elements().rows() <= small::MAX_IRREGULAR;
+        let is_large = self.large_mut().is_some();
+        if has_few_rows && !is_large && !records.are_prebuilt() {
+            return false;
+        }
         // The page is one leaf of a large collection on the sender, so this collection becomes
         // large too, even if the page is refused.
         self.is_edited = true;

@@ -51,7 +51,7 @@ const MAX_SET_PAGE_BYTES: usize = 8_192;
 /// Maximum number of elements in a small collection that readers may have to unpack, because it has
 /// [irregular versions](irregular_versions), or because only some of its elements have expired. It
 /// is also the maximum number of irregular versions.
-const MAX_IRREGULAR: usize = 15;
+pub(super) const MAX_IRREGULAR: usize = 15;
 
 /// Length of the *head*, the bytes before the pages of a small collection. The first byte has the
 /// type in bits 0 to 2, the number of [irregular versions](irregular_versions) in bits 3 to 6, and
