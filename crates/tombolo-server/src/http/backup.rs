@@ -17,11 +17,12 @@ use axum::extract::{Extension, Request};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 use tombolo_io::task;
-use tombolo_node::Node;
 use tombolo_node::backup::{
     BackupError, Restore, RestoreError, RestoreOptions, Restored, RestoredTable,
 };
+use tombolo_node::{Node, WriteError};
 use tombolo_redis::DATABASES;
 
 use super::auth::{ApiState, Caller};
@@ -35,6 +36,7 @@ use crate::databases::{
 };
 use crate::resp::table_creation::create_exactly;
 use crate::table_spec::TableSpec;
+use crate::timeouts::{ADMIN_TIMEOUT, TABLE_POLL_INTERVAL};
 use crate::{resp, strict_tables};
 
 /// Size of the chunks in which a restore processes its upload and reports progress, in bytes.
@@ -266,7 +268,24 @@ pub(super) async fn restores(Extension(caller): Extension<Caller>) -> ApiResult 
 
 /// Commits the numbers of all strict tables to the Raft log, so that a restore cannot reassign
 /// them.
+///
+/// After an earlier restore, `strict_tables::reconcile` may be committing the same numbers. So this
+/// waits up to [`ADMIN_TIMEOUT`] for a number that is reserved, or not known yet.
 async fn protect_strict_numbers(node: &Node) -> Result<(), AdminFailure> {
+    let deadline = Instant::now() + ADMIN_TIMEOUT;
+    loop {
+        match log_strict_numbers(node).await {
+            Err(AdminFailure::Leader(WriteError::NoMajority(_), _))
+                if Instant::now() < deadline =>
+            {
+                sleep(TABLE_POLL_INTERVAL).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn log_strict_numbers(node: &Node) -> Result<(), AdminFailure> {
     (1..DATABASES).try_for_each(|number| admin::check_not_strict(node, number))?;
     for (number, table) in strict_tables::unlogged(node) {
         strict_tables::log_number(node, &table, number).await?;
