@@ -105,7 +105,7 @@ spec:
                 matchLabels: {app: tombolo}
       containers:
         - name: tombolo
-          image: tombolo:0.4.0-dev
+          image: tombolo:0.4.0
           ports:
             - {name: redis, containerPort: 7379}
             - {name: http, containerPort: 7380}
