@@ -230,12 +230,19 @@ pub enum JoinState {
 pub enum SyncBody {
     /// Requests the versions that the requester lacks.
     Request(SyncRequest),
-    /// Asks for a more detailed request. To stay small, a request has only a checksum for each
-    /// group of old origins ([`OriginDigest`]), and some of those checksums differ on the
-    /// responder. The requester must repeat its request, and list the origins of those groups one
-    /// by one.
+    /// Asks the requester to repeat its request with more detail.
+    ///
+    /// Every restart of a node adds an origin, so a table may have thousands. To stay small, a
+    /// request does not list the old origins. It divides them into 256 groups, and has one checksum
+    /// for each group ([`OriginDigest`]).
+    ///
+    /// Suppose that B requests a sync from A, and has missed a write of an old origin in group 17.
+    /// A sees that the checksum of group 17 differs from its own, but cannot tell which write B
+    /// lacks. So A replies with `parts: [17]`, and B repeats its request with the origins of that
+    /// group listed one by one.
     NeedOrigins {
-        /// The numbers of the groups whose origins must be listed.
+        /// The groups of origins that the next request must list, each as its index in
+        /// [`OriginDigest::checksums`].
         parts: Vec<u8>,
     },
     /// Starts the response, with the responder's `seen` at that moment.

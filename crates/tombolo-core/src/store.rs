@@ -574,7 +574,12 @@ pub trait KeyCursor {
     }
 }
 
-/// An estimate of the bytes that a record takes in a chunk, beside its key and its values.
+/// The estimated bytes of one record's metadata, such as its dot and timestamp, in a
+/// [`Chunk`](crate::message::Chunk), the message that carries a batch of records in a sync.
+///
+/// A sync needs the size of a chunk, for example to check that the records fit into memory, but the
+/// core does not encode messages. So it counts each record as its key, its values and this
+/// constant: the key `color` with the value `red` counts as 5 + 3 + 64 bytes.
 pub(crate) const RECORD_OVERHEAD: usize = 64;
 
 /// A *page* as a sync or a snapshot carries it. A page is a block in which the store packs many

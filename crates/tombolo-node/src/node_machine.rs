@@ -165,8 +165,13 @@ impl NodeMachine {
     }
 }
 
-/// The locked node machine. If the caller had to wait for large transactions before it got the
-/// lock, this guard also keeps new large transactions from beginning until it is dropped.
+/// The lock guard of the node machine, which dereferences to the [`Node`].
+///
+/// A step of the node machine may lock any table, so [`NodeMachine::lock`] first waits for running
+/// large transactions. Suppose that it has waited for one on the table `logs`. If the next one
+/// could begin at once, the step would have to wait for `logs` again, now with the node machine
+/// locked. So after such a wait, `_exclusion` keeps new large transactions from beginning until
+/// this guard is dropped. If there was no wait, `_exclusion` is `None`.
 pub(crate) struct NodeMachineGuard<'a> {
     node: MutexGuard<'a, Node<RegistryHost>>,
     _exclusion: Option<RwLockWriteGuard<'a, ()>>,

@@ -422,7 +422,13 @@ impl Replication {
         wanted.into_iter().for_each(|(peer, id)| self.request_sync(cx, now, peer, id));
     }
 
-    /// Handles a message of a sync. `is_open` is true if the copy of the peer `from` is open.
+    /// Handles one message of the sync `session` of `table` with the peer `from`. This node may be
+    /// the requester or the responder.
+    ///
+    /// `is_open` is true if the peer's replica is open, and matters only for `Begin`. Suppose that
+    /// the new node C syncs with B, which is still in its own initial sync. B's response may lack
+    /// records, even if B opens before the response ends. So C notes whether B was open when the
+    /// response began: only then does C count it as a sync with an open replica.
     pub(super) fn on_sync(
         &mut self,
         cx: &mut Context<impl TableHost>,

@@ -456,7 +456,13 @@ impl<S: Store> Table<S> {
         self.can_free() && self.is_attached(peer) && self.free_cleared_for(ops)
     }
 
-    /// Frees up to `2 * writes` records that range tombstones have deleted.
+    /// Makes room for `writes` incoming writes, by freeing up to twice as many records that range
+    /// tombstones have deleted. Returns true if it freed any.
+    ///
+    /// A range tombstone hides a large collection at once, but the elements take memory until
+    /// garbage collection frees them. Suppose that node A keeps filling and deleting a large set,
+    /// and node B is too busy applying these writes to collect garbage. B would run out of memory.
+    /// So B frees up to two deleted records for each write, which is faster than writes add them.
     pub(super) fn free_cleared_for(&mut self, writes: usize) -> bool {
         self.can_free() && self.free(2 * writes)
     }

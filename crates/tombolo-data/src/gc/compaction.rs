@@ -49,7 +49,11 @@ struct CompactionPass {
     cursor: Option<u64>,
     /// The collections with shards that the scan has found, of which the last is being visited.
     keys: Vec<Box<[u8]>>,
-    /// The cursor among the elements of that collection.
+    /// The cursor at which the next step resumes inside the collection `keys.last()`. 0 is the
+    /// start of the collection.
+    ///
+    /// A step examines a limited number of elements, so a hash with a million incremented fields
+    /// takes many steps. After the last field, the key is popped from `keys`, and this is 0 again.
     element: u64,
 }
 

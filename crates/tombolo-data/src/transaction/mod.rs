@@ -1472,12 +1472,17 @@ fn note_found(
     found
 }
 
-/// For a [clean-up](Transaction::protect) after a node that was down, returns the changed records
-/// that the commit must write as TTL updates, and not as puts. Returns `None` for any other
-/// transaction.
+/// Returns the records in which a [clean-up](Transaction::protect) must lose against a concurrent
+/// write. Returns `None` if the transaction is not a clean-up.
 ///
-/// A TTL update keeps the timestamp of the old value. So if the node has returned and overwritten
-/// the record concurrently, the node's write wins, even if it arrives later.
+/// A clean-up removes or changes the records of a node that went down. Suppose that node A
+/// considers B down, and sets B's key `status` to `offline`. But B has returned, and has just
+/// written `online`, which A has not received yet. An ordinary put by A would have the newer
+/// timestamp, and would win against B's write.
+///
+/// So the commit writes its puts to the returned records as TTL updates that carry the new value. A
+/// TTL update keeps the timestamp of the value that it replaces, so B's `online` wins. Only strings
+/// and existing elements of collections other than streams can be written in this way.
 #[inline]
 pub(crate) fn low_ranked_records<'w>(
     staged: &'w Staged,

@@ -186,8 +186,12 @@ impl WaitQueues {
         now: SystemTime,
     ) -> u64 {
         self.change(|state| {
-            // A rank is the time in microseconds, so that the next leader continues with higher
-            // ranks without knowing the old ones.
+            // The lowest rank is served first, and that order must survive a failover, although the
+            // queues are not replicated. Suppose that worker 1 gets its rank from leader A, A
+            // fails, and worker 2 blocks at the new leader B before worker 1 renews its ticket. If
+            // B counted from 0, worker 2 would jump the queue. So a new rank is the time in
+            // microseconds, which keeps worker 1 ahead as long as the clocks roughly agree.
+            // `last_rank + 1` keeps the ranks rising if the clock stands still or is set back.
             let micros = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
             let rank = ticket.rank.unwrap_or(micros.max(state.last_rank + 1));
             state.last_rank = state.last_rank.max(rank);

@@ -18,7 +18,13 @@ use tombolo_core::EntryRef;
 use tombolo_data::CollectionRecord;
 use tombolo_data::encoding::CollectionType;
 
-/// A read-only view of the elements of one kind, in the order of their [`SortKey`].
+/// A read-only view of one sorted sequence in a collection, whether that sequence is stored in a
+/// single page or in a [`Tree`] of pages.
+///
+/// A collection keeps several such sequences apart, and `kind` says which one this is: for example
+/// the fields of a hash, the versions of its TTL record, or its range tombstones. The elements are
+/// in the order of their [`SortKey`]. A *row* is one stored version, so a field that nodes A and B
+/// have set concurrently is one element with two rows.
 #[derive(Clone, Copy)]
 pub(super) struct Rows<'a> {
     pub(super) kind: PageKind,

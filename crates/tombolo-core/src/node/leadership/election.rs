@@ -547,9 +547,13 @@ pub(crate) struct PeerMerges {
     /// The peers that *defer* to this node: they execute no requests until their merge with this
     /// node has ended.
     deferring: BTreeSet<Incarnation>,
-    /// True once this node has caught up with a peer whose replica opened before its own. This node
-    /// then shares that peer's leader, so it no longer holds up requests while it catches up with
-    /// further peers.
+    /// True once this node has finished a merge with a peer whose replica opened before its own
+    /// ([`MergeRole::OpenedLater`]).
+    ///
+    /// A new node holds up requests while it catches up with its first peers, because it has no
+    /// leader yet. But it need not wait for every peer. For example, the new node C links with A
+    /// and B, whose replicas are open. Once C has merged with A, C belongs to A's side and shares
+    /// A's leader. This flag then lets requests proceed while C is still merging with B.
     has_joined_side: bool,
     /// True if the table has had a write.
     ///

@@ -282,8 +282,12 @@ impl Leaders {
         // peer that defers in one table accepts no clients, whatever it does in the other tables.
         let defers = self.tables.values().any(|state| state.merges.is_deferred_to_by(peer));
         self.tables.values().any(|state| {
-            // A peer that defers executes nothing, so it counts as a part of this side. But if this
-            // node is merging with a third side too, the peer still counts as another side.
+            // Suppose that this node, A, is merging with B after a partition. If B defers, B is no
+            // second leader, so `serves` leaves B out, and A may count B towards its majority.
+            //
+            // But suppose that A is also merging with C, which does execute requests. B may be
+            // about to follow C's leader, so A must not count B. That is why the check looks at all
+            // other sides, and not only at `peer`.
             let serves = |it| !(defers && it == peer);
             state.merges.merging().any(|it| it == peer) && state.other_sides(cx).any(serves)
         })

@@ -152,8 +152,15 @@ impl Tracking {
         }
     }
 
-    /// Records the keys of a data command that is about to run alone, and defers their
-    /// invalidations for a `NOLOOP` client. [`Tracking::end_command`] must follow.
+    /// Prepares client-side caching for a data command that is about to run outside of a
+    /// transaction, and records the command's keys. [`Tracking::end_command`] must follow.
+    ///
+    /// A client with `CLIENT TRACKING ON NOLOOP` must get no invalidation for its own writes.
+    /// Suppose that it sends `SET x 1` to node B, while another client writes `x` on node A. B may
+    /// see a change of `x` before the `SET` has returned, and cannot tell yet whose change that is.
+    /// So this function holds back the client's invalidations of the keys that the command may
+    /// write. `end_command` drops them if the key's latest change is the client's own, and
+    /// otherwise sends them.
     pub(crate) fn begin_command(&mut self, spec: &Spec, args: Args<'_>) {
         let is_script = matches!(spec.run, spec::Run::Script(_));
         self.record_keys(spec, args);
