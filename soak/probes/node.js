@@ -184,7 +184,8 @@ programs["rate-limit-redis"] = async () => {
 
 programs["@fastify/rate-limit"] = async () => {
   const app = require("fastify")();
-  const limits = { max: 3, timeWindow: "1 hour", redis: ioredis() };
+  // A refusal names the time that remains. "1 hour" would become "60 minutes" during the failover.
+  const limits = { max: 3, timeWindow: "2 hours", redis: ioredis() };
   await app.register(require("@fastify/rate-limit"), limits);
   app.get("/", async () => "ok");
   await app.listen({ port: 0 });
