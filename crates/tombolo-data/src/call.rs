@@ -556,7 +556,8 @@ pub trait Interpreter: Send + Sync {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Call;
+    use crate::{Announcement, Call, End, Expiry, StreamId, StringsOnly};
+    use std::time::{Duration, UNIX_EPOCH};
 
     fn two_part_call() -> SharedCall {
         let mut call = SharedCall::default();
@@ -612,5 +613,125 @@ mod tests {
         let results = Ok::<_, TransactionError>(vec![longest; MAX_PART_OPERATIONS]);
         append_with_length(&mut reply, &results);
         assert!(reply.len() <= MAX_RESULT_BYTES);
+    }
+
+    include!("../frozen/check.rs");
+
+    fn bytes(text: &str) -> Box<[u8]> {
+        text.as_bytes().into()
+    }
+
+    #[test]
+    fn calls_are_frozen() {
+        let pressures = [
+            MemoryPressure::None,
+            MemoryPressure::High,
+            MemoryPressure::Full,
+            MemoryPressure::Over,
+        ];
+        let restore = |pressure| Call { is_long: true, pressure, ..Call::of_restore(b"pieces") };
+        assert_frozen("call-restore", &pressures.map(|it| restore(it).encode()).concat());
+        assert_frozen("call-cancellation", &Call::cancellation(300, Some(2)));
+        let mut shared = two_part_call();
+        shared.cancel_part(1);
+        assert_frozen("call-shared", &Call::of_shared(&mut shared, &mut Vec::new()).encode());
+
+        let mut reply = [&REFUSAL[..], &[UNCHANGED, WRITTEN]].concat();
+        append_with_length(&mut reply, &300_u64);
+        assert_frozen("call-shared-reply-marks", &reply);
+    }
+
+    #[test]
+    fn changes_and_announcements_are_frozen() {
+        let kinds = [
+            EncodedKind::Put,
+            EncodedKind::UpdateTtl,
+            EncodedKind::Delete,
+            EncodedKind::PutFor(1),
+            EncodedKind::UpdateCopyTtl(2),
+            EncodedKind::RemoveOwnerCopy(3),
+        ];
+        let changes = kinds.map(|kind| EncodedChange::new(b"record", b"value", kind)).into();
+        assert_frozen("proposal", &encode(&Proposal { began: 4, is_protecting: true, changes }));
+        let announcement = Announcement { class: b'g', name: "del", key: b"key" };
+        assert_frozen("announcement", &encode(&announcement));
+        assert_frozen("announcement-key", Announcement::RECORD);
+    }
+
+    #[test]
+    fn operations_are_frozen() {
+        let time = Duration::from_millis(1_500);
+        let id = StreamId { ms: 1, seq: 2 };
+        let edits = [
+            Edit::Put { value: bytes("v"), expiry: Expiry::Default },
+            Edit::Delete,
+            Edit::Expire(Expiry::Keep),
+            Edit::Expire(Expiry::KeepOr(time)),
+            Edit::Expire(Expiry::In(time)),
+            Edit::Expire(Expiry::At(UNIX_EPOCH + time)),
+            Edit::Append(bytes("v")),
+            Edit::Add(-1),
+            Edit::AddFloat(0.5),
+            Edit::PutField(bytes("f"), bytes("v")),
+            Edit::AddToField(bytes("f"), 1),
+            Edit::RemoveField(bytes("f")),
+            Edit::PutMember(bytes("m")),
+            Edit::RemoveMember(bytes("m")),
+            Edit::PutScore(bytes("m"), 0.5),
+            Edit::AddToScore(bytes("m"), 0.5),
+            Edit::RemoveScore(bytes("m")),
+            Edit::Push(End::Left, bytes("e")),
+            Edit::Pop(End::Right),
+            Edit::MoveTo(bytes("k")),
+            Edit::RemoveElement(bytes("e")),
+            Edit::AddEntry(vec![bytes("f"), bytes("v")]),
+            Edit::RemoveEntry(id),
+            Edit::TrimEntries(3),
+            Edit::CreateGroup("g".into()),
+            Edit::RemoveGroup("g".into()),
+            Edit::Deliver { group: "g".into(), consumer: "c".into(), count: 3 },
+            Edit::Claim { group: "g".into(), consumer: "c".into(), count: 3, idle: time },
+            Edit::Acknowledge("g".into(), id),
+        ];
+        let mut operations = edits.map(|edit| AtomicOp::new("key", edit));
+        operations[0].return_previous = true;
+        operations[1].expect = Expect::Absent;
+        operations[2].expect = Expect::Present;
+        operations[3].expect = Expect::Value(bytes("v"));
+        operations[4].expect = Expect::NewKey;
+        assert_frozen("operations", &Call::of_operations(&operations, &mut Vec::new()).encode());
+    }
+
+    #[test]
+    fn results_and_errors_are_frozen() {
+        let results = [AtomicResult::Done(Some(bytes("v"))), AtomicResult::Unmet(None)];
+        assert_frozen("operation-results", &encode(&results));
+        let errors = [
+            TransactionError::WrongType,
+            TransactionError::NotAnInteger,
+            TransactionError::NotAFloat,
+            TransactionError::OutOfRange,
+            TransactionError::TooLarge { size: 2, limit: 1 },
+            TransactionError::MemoryFull,
+            TransactionError::OnlyStrings(StringsOnly::Kind),
+            TransactionError::OnlyStrings(StringsOnly::Typed),
+            TransactionError::OnlyStrings(StringsOnly::Hides),
+            TransactionError::OnlyStrings(StringsOnly::Policy),
+            TransactionError::OnlyStrings(StringsOnly::Ttl),
+            TransactionError::Reserved,
+            TransactionError::Halted,
+            TransactionError::ReadOnly,
+            TransactionError::IdTooLow,
+            TransactionError::NoFields,
+            TransactionError::NoGroup,
+            TransactionError::Unresolved,
+            TransactionError::Protected,
+            TransactionError::OnlySets,
+            TransactionError::NoLeases,
+            TransactionError::NoLease,
+            TransactionError::TooManyLeases,
+            TransactionError::LeaseUnused,
+        ];
+        assert_frozen("operation-errors", &encode(&errors));
     }
 }

@@ -562,3 +562,87 @@ impl<S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin> Pipeline<'_, S>
         result.map_or_else(unreachable, Ok)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bootstrap::ClusterId;
+    use crate::types::{Command, Entry};
+    use openraft::Membership;
+    use openraft::testing::log_id;
+
+    include!("../frozen/check.rs");
+
+    #[test]
+    fn the_hello_is_frozen() {
+        // Over the three samples, each flag has another sequence of values than its neighbours.
+        for sample in 0..3 {
+            let initial_voters = [(4, "n1".into())].into();
+            let node_state = NodeState {
+                member_id: 1,
+                cluster_id: Some(ClusterId { id: 2, recoveries: 3, initial_voters }),
+                can_vote: sample == 0,
+                has_fault: sample == 1,
+                has_entries: sample == 2,
+                wants_group: sample != 0,
+                bootstrapper: Some(5),
+            };
+            let member = MemberStatus { name: "n1".into(), votes: true, up: false, lag: Some(6) };
+            let condition = NodeCondition {
+                wants_successor: true,
+                dismissed: ["n2".to_owned()].into(),
+                applied: 10,
+                has_zone: false,
+            };
+            let hello = Hello {
+                node_state,
+                leads: Some(vec![member]),
+                has_leader: true,
+                last_entry: Some(log_id::<TypeConfig>(7, 8, 9)),
+                condition,
+            };
+            let message = Message::Hello(Box::new(hello));
+            assert_frozen(&format!("raft-hello-{sample}"), &message.encode());
+        }
+    }
+
+    /// Most of these types belong to `openraft`, so an update of that crate can change them too.
+    #[test]
+    fn requests_and_responses_are_frozen() {
+        let vote = Vote::new(1, 2);
+        let id = log_id::<TypeConfig>(3, 4, 5);
+        let nodes = BTreeMap::from([(4, "n1".to_owned())]);
+        let payloads = [
+            EntryPayload::Blank,
+            EntryPayload::Normal(Command(Bytes::from_static(b"command"))),
+            EntryPayload::Membership(Membership::new(vec![[4].into()], nodes).unwrap()),
+        ];
+        let entries = payloads.map(|payload| Entry { log_id: id, payload }).into();
+        let last = Some(id);
+        let append = AppendEntriesRequest { vote, prev_log_id: last, entries, leader_commit: None };
+        for (name, request) in [
+            ("append", RpcRequest::Append(append)),
+            ("pre-vote", RpcRequest::PreVote(VoteRequest::new(vote, last).into())),
+            ("vote", RpcRequest::Vote(VoteRequest::new(vote, last).into())),
+            ("transfer", RpcRequest::Transfer(TransferLeaderRequest::new(vote, 6, last))),
+            ("piece", RpcRequest::Piece(6, 7, Bytes::from_static(b"piece"))),
+            ("install", RpcRequest::Install(6, vote)),
+        ] {
+            let message = Message::RpcRequest(8, 9, request);
+            assert_frozen(&format!("raft-request-{name}"), &message.encode());
+        }
+        for (name, response) in [
+            ("all", RpcResponse::Append(WireAppendResult::All)),
+            ("up-to", RpcResponse::Append(WireAppendResult::UpTo(last))),
+            ("conflict", RpcResponse::Append(WireAppendResult::Conflict)),
+            ("higher-vote", RpcResponse::Append(WireAppendResult::HigherVote(vote))),
+            ("vote", RpcResponse::Vote(VoteResponse::new(vote, last, true))),
+            ("transfer", RpcResponse::Transfer(Ok(()))),
+            ("piece", RpcResponse::Piece),
+            ("install", RpcResponse::Install(SnapshotResponse::new(vote))),
+        ] {
+            let message = Message::RpcResponse(8, Some(response));
+            assert_frozen(&format!("raft-response-{name}"), &message.encode());
+        }
+    }
+}

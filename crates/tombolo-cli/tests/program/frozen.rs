@@ -1,5 +1,6 @@
-//! The files in `frozen/`, which earlier releases have written. Their backups must be restored, and
-//! the data directories of 0.2.0 and 0.3.0 must be refused without a change.
+//! The files in `frozen/`, which released programs have written. Their backups must be restored,
+//! and a cluster must start from the data directories of the last release. The data directories of
+//! 0.2.0 and 0.3.0 must be refused without a change.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +12,9 @@ use serde_json::json;
 use tempfile::TempDir;
 use tombolo_cli::client::{Api, Client};
 
-use crate::common::{Node, WAIT_TIMEOUT, tombolo, wait_until};
+use crate::common::{
+    Node, WAIT_TIMEOUT, free_ports, tombolo, wait_until, wait_until_equal, wait_until_healthy,
+};
 
 /// The tables of a sample that hold keys of every type, with their configurations.
 const DATABASES: [&str; 4] = [
@@ -65,6 +68,40 @@ const READS: &str = "DBSIZE; MGET string expiring deleted renewed counter float;
     PFCOUNT unique; BITPOS bits 1; GEOHASH places a; XRANGE stream - +; XPENDING stream g; \
     XREADGROUP GROUP g c STREAMS stream >; GET exact; HGET hash d; XINFO STREAM once; \
     XPENDING once g; XADD once IDMP p m * f 2; XADD once IDMPAUTO q * f 3";
+
+/// Commands that show the collections of [`write_large_collections`].
+const LARGE_READS: &str = "SELECT large; HLEN hash; HMGET hash e1 e250 e500; SCARD set; \
+    SMISMEMBER set e1 e250 e500 e501; ZCARD sorted; ZRANK sorted e250; ZRANGE sorted -2 -1; \
+    LLEN list; LINDEX list 249; LRANGE list -2 -1; XLEN stream; XRANGE stream 250 251";
+
+/// Commands that change the keys of a sample after [`READS`], each with its reply.
+const LATER_WRITES: &str = r#"INCRBY counter 10 => Integer(14)
+HINCRBY hash a 10 => Integer(15)
+APPEND string w => Integer(2)
+SADD set a b => Integer(1)
+ZINCRBY sorted 10 a => Bulk(Some("12.5"))
+LINSERT list BEFORE c x => Integer(5)
+XADD stream 6-1 f 6 => Bulk(Some("6-1"))
+XACK stream g 2-1 => Integer(1)
+DEL expiring => Integer(1)"#;
+
+/// Commands that show the effects of [`LATER_WRITES`], each with its reply.
+const LATER_READS: &str = r#"GET counter => Bulk(Some("14"))
+HGET hash a => Bulk(Some("15"))
+GET string => Bulk(Some("vw"))
+SCARD set => Integer(2)
+PEXPIRETIME set => Integer(7258118400003)
+ZSCORE sorted a => Bulk(Some("12.5"))
+LPOS list x => Integer(2)
+XLEN stream => Integer(4)
+EXISTS expiring => Integer(0)"#;
+
+/// The folder of the release whose data directories this tree must read.
+const LAST_RELEASE: &str = "release-0.4.0";
+
+/// What a failed comparison with a frozen folder tells the developer.
+const REMEDY: &str = "the files of a release must stay readable; undo the change, or follow \
+    \"Change a format\" in CONTRIBUTING.md";
 
 /// The folders of the releases whose data can only be moved by a backup.
 const OLD_RELEASES: [&str; 2] = ["release-0.2.0", "release-0.3.0"];
@@ -123,6 +160,21 @@ fn table_configs(node: &Node) -> String {
     lines.concat()
 }
 
+/// Creates the table `large`, with a collection of each type that is too large for one page.
+fn write_large_collections(node: &Node) {
+    let each = |element: fn(u32) -> String| (1..=500).map(element).collect::<Vec<_>>();
+    let commands = [
+        "TOMBOLO CREATE large POLICY newest".to_owned(),
+        "SELECT large".to_owned(),
+        format!("HSET hash {}", each(|n| format!("e{n} {n}")).join(" ")),
+        format!("SADD set {}", each(|n| format!("e{n}")).join(" ")),
+        format!("ZADD sorted {}", each(|n| format!("{n} e{n}")).join(" ")),
+        format!("RPUSH list {}", each(|n| format!("e{n}")).join(" ")),
+    ];
+    let entries = each(|n| format!("XADD stream {n}-1 f {n}"));
+    execute(node, commands.iter().chain(&entries).map(String::as_str));
+}
+
 /// Starts a node with all tables and keys. Its log has a snapshot, and entries after that.
 fn sample(dir: &Path) -> Node {
     let node = start(dir);
@@ -138,6 +190,7 @@ fn sample(dir: &Path) -> Node {
         let record = json!({ "table": name(table), "key": "k", "value": r#"{"v":"frozen"}"# });
         Api::new(&node.http()).post("records/set", &record).unwrap();
     }
+    write_large_collections(&node);
     run("TOMBOLO ALTER siblings MERGE auto; TOMBOLO ALTER siblings MERGE manual");
     succeed(tombolo().args(["create", "typed", "--encoding=typed", "--http", &node.http()]));
     let large = format!("SELECT strict; SET large {}; DEL large", "x".repeat(1 << 20));
@@ -158,7 +211,8 @@ fn record(node: &Node, folder: &Path) {
     let databases = databases.map(|table| format!("SELECT {}; {READS}", name(table)));
     let numbers = [9, 8, 7].map(|number| format!("SELECT {number}; DBSIZE"));
 
-    let commands = databases.chain(numbers).chain([SYSTEM_READS.to_owned()]).collect::<Vec<_>>();
+    let others = [SYSTEM_READS, LARGE_READS].map(str::to_owned);
+    let commands = databases.chain(numbers).chain(others).collect::<Vec<_>>();
     let replies = execute(node, commands.iter().flat_map(|commands| commands.split("; ")));
     fs::write(folder.join("replies.txt"), replies).unwrap();
     fs::write(folder.join("tables.txt"), table_configs(node)).unwrap();
@@ -166,11 +220,17 @@ fn record(node: &Node, folder: &Path) {
 
 fn compare(node: &Node, folder: &Path) {
     let replies = fs::read_to_string(folder.join("replies.txt")).unwrap();
-    let now = execute(node, replies.lines().map(|line| line.split_once(" => ").unwrap().0));
-    for (now, then) in now.lines().zip(replies.lines()) {
-        assert_eq!(now, then, "{folder:?}");
+    check_replies(node, &replies, &folder.to_string_lossy());
+    assert_eq!(table_configs(node), tables(folder), "{folder:?}: {REMEDY}");
+}
+
+/// Executes lines of the form `command => reply`, and checks the replies. `source` appears in the
+/// message of a failure.
+fn check_replies(node: &Node, lines: &str, source: &str) {
+    let now = execute(node, lines.lines().map(|line| line.split_once(" => ").unwrap().0));
+    for (now, then) in now.lines().zip(lines.lines()) {
+        assert_eq!(now, then, "{source}: {REMEDY}");
     }
-    assert_eq!(table_configs(node), tables(folder));
 }
 
 /// Returns what [`table_configs`] must show for the sample in a folder.
@@ -231,6 +291,54 @@ fn all_frozen_backups_are_restored() {
         );
         run(&node, &["restore", "--adopt"], &file);
         compare(&node, folder);
+    }
+}
+
+/// Starts the nodes n1 to n3 with the data directories in `dir`, and waits until they are equal.
+fn start_cluster(dir: &Path) -> [Node; 3] {
+    // A node that cannot read its files ends at once, and the wait below times out.
+    eprintln!("if the cluster does not start: {REMEDY}");
+    let ports = [free_ports(3), free_ports(3), free_ports(3)];
+    let join = ports.map(|port| format!("127.0.0.1:{}", port + 2)).join(",");
+    let nodes = [0, 1, 2].map(|index| {
+        let name = format!("n{}", index + 1);
+        let data_dir = dir.join(&name);
+        let arguments = ["--join", &join, "--data-dir", data_dir.to_str().unwrap()];
+        Node::start_on(ports[index], &name, &arguments)
+    });
+    wait_until_healthy(&nodes);
+    wait_until_equal(&nodes);
+    nodes
+}
+
+#[test]
+fn a_cluster_starts_from_the_data_directories_of_the_last_release() {
+    let folder = root().join(LAST_RELEASE);
+    let dir = unpack(&folder);
+    let nodes = start_cluster(dir.path());
+    // The process of n3 was killed. The comparison consumes stream entries, so it runs only once.
+    compare(&nodes[2], &folder);
+    wait_until_equal(&nodes);
+
+    let tables: Vec<&str> = DATABASES.into_iter().map(name).chain(["late"]).collect();
+    let check = |node: &Node, table: &str, lines: &str| {
+        check_replies(node, &format!("SELECT {table} => Simple(\"OK\")\n{lines}"), table);
+    };
+    for (table, node) in tables.iter().zip(nodes.iter().cycle()) {
+        check(node, table, LATER_WRITES);
+    }
+    wait_until_equal(&nodes);
+    for node in &nodes {
+        tables.iter().for_each(|table| check(node, table, LATER_READS));
+    }
+
+    // The directories now mix the files and log entries of the release with those of this tree.
+    for mut node in nodes {
+        node.process.signal(Signal::TERM);
+        assert!(node.process.wait().success());
+    }
+    for node in &start_cluster(dir.path()) {
+        tables.iter().for_each(|table| check(node, table, LATER_READS));
     }
 }
 

@@ -315,3 +315,25 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         self.keyspace.recent.forget(position.logged);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    include!("../../frozen/check.rs");
+
+    #[test]
+    fn log_entries_and_positions_are_frozen() {
+        let writes = vec![EncodedChange::new(b"record", b"value", EncodedKind::Put)];
+        let mut step = EntryStep { request: Some((3, 4)), reply: b"reply", unique: 5, writes };
+        step.announce(b"announced");
+        let mut entry = Vec::new();
+        append(&mut entry, &LogEntryHeader { after: 1, time: 2 });
+        append(&mut entry, &step);
+        assert_frozen("strict-log-entry", &entry);
+
+        let mut position = Vec::new();
+        append(&mut position, &LogPosition { time: 1, logged: 2, timestamp: 3, unique: 4 });
+        assert_frozen("strict-log-position", &position);
+    }
+}

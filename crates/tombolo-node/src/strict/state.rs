@@ -435,6 +435,7 @@ impl Epochs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::strict::catalog::{CatalogChange, CatalogData, ChangeError, ChangeResult};
 
     #[test]
     fn every_refusal_survives_its_encoding() {
@@ -442,5 +443,76 @@ mod tests {
             let (refusal, payload) = RequestRefusal::of(&reply);
             assert_eq!(RequestRefusal::reply(refusal, payload), Some(reply));
         }
+    }
+
+    include!("../../frozen/check.rs");
+
+    #[test]
+    fn log_commands_and_messages_are_frozen() {
+        let commands = [
+            LogCommand::Begin(LeaderEpoch { id: 1, leader: 2 }),
+            LogCommand::Batch { epoch: 1, table: 2 },
+            LogCommand::Change { epoch: 1, request: (2, 3) },
+        ];
+        assert_frozen("strict-log-commands", &encode(&commands));
+        let reply = |refusal| StrictMessage::Reply { number: 1, index: 2, refusal };
+        let messages = [
+            StrictMessage::Group,
+            StrictMessage::Request { epoch: 1, table: 2, number: 3 },
+            reply(None),
+            reply(Some(RequestRefusal::Retry)),
+            StrictMessage::Change { epoch: 1, number: 2 },
+            StrictMessage::Await { number: 1, version: 2 },
+            StrictMessage::Hints { names: vec!["table".into()], numbers: vec![200] },
+            StrictMessage::Time(TimeReport { time: 1, offset: -2 }),
+            StrictMessage::Removed,
+        ];
+        assert_frozen("strict-messages", &encode(&messages));
+        let refusals = [
+            Refused::NoProcedure,
+            Refused::Panicked,
+            Refused::Changed,
+            Refused::Memory,
+            Refused::Overdue,
+            Refused::TooLarge,
+            Refused::Contended,
+            Refused::UnresolvedConflict,
+        ];
+        let replies = refusals.map(|it| reply(RequestRefusal::of(&Reply::Refused(it)).0));
+        assert_frozen("strict-refusals", &encode(&replies));
+    }
+
+    #[test]
+    fn the_catalog_and_its_changes_are_frozen() {
+        let catalog = CatalogData {
+            version: 1,
+            numbers: [(200, 300)].into(),
+            reserved: [(400, 201)].into(),
+            member_ids: [(2, "n1".into())].into(),
+            retired: [3].into(),
+            offset: -4,
+        };
+        assert_frozen("strict-catalog", &encode(&catalog));
+        let changes = [
+            CatalogChange::Create { table: vec![1], number: Some(200), reservation: Some(3) },
+            CatalogChange::Number { table: 1, number: 200, reservation: Some(3) },
+            CatalogChange::Alter(vec![2]),
+            CatalogChange::Drop(3),
+            CatalogChange::Reserve { token: 4, number: 200 },
+            CatalogChange::Release(5),
+            CatalogChange::Retire { member_ids: [6].into(), after: Some(2) },
+            CatalogChange::Offset(-7),
+            CatalogChange::MemberIds(catalog.member_ids),
+            CatalogChange::DropUnwritten(8),
+        ];
+        assert_frozen("strict-catalog-changes", &encode(&changes));
+        let results: [ChangeResult; 5] = [
+            Ok(1),
+            Err(ChangeError::Mismatch(vec![1])),
+            Err(ChangeError::Taken("table".into())),
+            Err(ChangeError::Full),
+            Err(ChangeError::Outdated),
+        ];
+        assert_frozen("strict-catalog-results", &encode(&results));
     }
 }

@@ -1310,4 +1310,24 @@ mod tests {
         }
         (dialled, accepted, to_acceptor, to_dialer)
     }
+
+    include!("../../frozen/check.rs");
+
+    #[test]
+    fn the_profile_is_frozen() {
+        // Two samples tell the three flags apart.
+        for failover_scope in [FailoverScope::Cluster, FailoverScope::Site] {
+            let is_first = failover_scope == FailoverScope::Cluster;
+            let profile = NodeProfile {
+                zone: Some("east/a".into()),
+                strict_numbers: vec![200],
+                can_keep_log: true,
+                functions: vec![NodeProfile::number_of("mine")],
+                has_data_dir: is_first,
+                lacks_expect: !is_first,
+                failover_scope,
+            };
+            assert_frozen(&format!("profile-{failover_scope}"), &profile.encode());
+        }
+    }
 }

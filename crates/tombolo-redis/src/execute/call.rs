@@ -468,3 +468,96 @@ fn encode(args: Args<'_>) -> Vec<u8> {
     commands.push(args.from(0));
     commands.into_bytes()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::execute::{
+        AclDenial, ClientContext, MonitoredCommand, NotificationMode, PendingMessage, ScriptSource,
+        WaitQueueUpdate, WaitTicket, YieldPolicy,
+    };
+    use crate::protocol::Protocol;
+    use std::time::Duration;
+
+    include!("../../frozen/check.rs");
+
+    const TICKET: WaitTicket = WaitTicket { rank: Some(4), node: 5, id: 6 };
+
+    #[test]
+    fn call_headers_are_frozen() {
+        let script =
+            ScriptSource { name: b"name", text: b"text", is_library: false, only_reads: true };
+        let header = CallHeader {
+            protocol: Protocol::Resp3,
+            permissions: b"permissions",
+            user: "ada".into(),
+            tracks_reads: true,
+            table_database: Some(1),
+            selected: Some(2),
+            monitor_limit: 3,
+            max_reply: 4,
+            time_limit: Some(Duration::from_millis(1_500)),
+            execs: vec![5..6, 7..8],
+            sources: vec![script],
+            client: ClientContext::default(),
+        };
+        assert_frozen("redis-call", Call::new(&header).bytes());
+        for (name, notifications, yield_policy) in [
+            ("effects", NotificationMode::Effects, YieldPolicy::ToAll),
+            ("commands", NotificationMode::Commands, YieldPolicy::ToNobody),
+            ("move", NotificationMode::Move, YieldPolicy::ToMoves),
+            ("copy", NotificationMode::Copy, YieldPolicy::ToAll),
+            ("nothing", NotificationMode::Nothing, YieldPolicy::ToAll),
+        ] {
+            let client = ClientContext {
+                notifications,
+                unwanted: ClientContext::bit_of(b'g'),
+                yield_policy,
+                table: ClientContext::number_of("carts"),
+                user: 3,
+                is_unrestricted: true,
+                ticket: Some(TICKET),
+            };
+            let header = CallHeader { client, max_reply: 7, ..CallHeader::default() };
+            assert_frozen(&format!("redis-client-{name}"), Call::new(&header).bytes());
+        }
+        let procedures = [PROCEDURE, ChunkedRemoval::PROCEDURE, WaitQueueUpdate::PROCEDURE];
+        assert_frozen("redis-procedures", procedures.join(" ").as_bytes());
+    }
+
+    #[test]
+    fn responses_are_frozen() {
+        let side_effects = SideEffects {
+            hits: 1,
+            misses: 2,
+            denials: vec![AclDenial { reason: "key".into(), object: vec![3], is_of_script: true }],
+            monitored: vec![MonitoredCommand { database: Some(4), args: vec![vec![5]] }],
+            command_counts: vec![("get".into(), 6)],
+            read_keys: vec![vec![7]],
+            messages: vec![PendingMessage { is_shard: true, channel: vec![8], payload: vec![9] }],
+            rank: Some(10),
+        };
+        for (name, trailer) in [
+            ("executed", Trailer::Executed(vec![5], side_effects)),
+            ("other-database", Trailer::OtherDatabase(1)),
+            ("needs-long-run", Trailer::NeedsLongRun),
+            ("failed", Trailer::Failed("no".into())),
+            ("waiters-ahead", Trailer::WaitersAhead),
+        ] {
+            let response = trailer.append_to(b"+OK\r\n".to_vec());
+            assert_frozen(&format!("redis-response-{name}"), &response);
+        }
+    }
+
+    #[test]
+    fn updates_of_wait_queues_are_frozen() {
+        let keys = vec![vec![2]];
+        let updates = [
+            WaitQueueUpdate::Renew { table: 1, ticket: TICKET, keys, queue: vec![3] },
+            WaitQueueUpdate::LockKey { table: 1, ticket: TICKET, key: vec![2] },
+            WaitQueueUpdate::Leave(1),
+        ];
+        assert_frozen("redis-wait-queue-updates", &updates.map(|it| it.encode()).concat());
+        assert_frozen("redis-wait-queue-busy", WaitQueueUpdate::BUSY);
+    }
+}

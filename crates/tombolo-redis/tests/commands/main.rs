@@ -9,6 +9,7 @@ mod direct_transactions;
 mod element_order;
 mod equality;
 mod expiries;
+mod frozen;
 mod keys;
 mod metering;
 mod permissions;

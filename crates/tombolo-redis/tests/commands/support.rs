@@ -265,6 +265,34 @@ impl Database {
         assert_eq!(self.reader.bytes() == 0, versions == 0);
     }
 
+    /// Returns the key, the value and the expiry of every stored record, sorted by key. Each key
+    /// and value follows its length, and `u64::MAX` stands for no value or no expiry.
+    pub fn stored_records(&self) -> Vec<u8> {
+        let mut records = BTreeMap::new();
+        self.table.store().walk_all(&mut |key, entry| {
+            let value_length = entry.value.map_or(u64::MAX, |value| value.len() as u64);
+            let fields: [&[u8]; 5] = [
+                &(key.len() as u64).to_be_bytes(),
+                key,
+                &value_length.to_be_bytes(),
+                entry.value.unwrap_or_default(),
+                &entry.expires.map_or(u64::MAX, |at| at.0).to_be_bytes(),
+            ];
+            records.insert(key.to_vec(), fields.concat());
+        });
+        records.into_values().flatten().collect()
+    }
+
+    /// Runs a staged transaction without committing it, and returns the call in which a follower
+    /// would propose that transaction to its leader.
+    pub fn propose(&mut self, run: impl FnOnce(&mut Transaction<'_>)) -> Vec<u8> {
+        let mut outbox = NoPeers;
+        let mut writer = self.writer(&mut outbox);
+        let mut transaction = Transaction::optimistic(writer.records, writer.start().proposing());
+        run(&mut transaction);
+        tombolo_data::Call::of_proposal(transaction.finish(), &mut Vec::new()).encode().to_vec()
+    }
+
     /// Returns the store's count of keys, which includes those that have expired.
     pub fn stored_keys(&self) -> usize {
         tombolo_data::Records::keys(&self.reader)

@@ -1,10 +1,11 @@
 //! The exact bytes of one frame of each kind. A test fails when the format changes.
 //!
-//! Such a change must also be made in `docs/internals/protocol.md`. If the format has been
-//! released, the change needs a new number of `PROTOCOL`: see "Change a format" in
-//! `CONTRIBUTING.md`.
+//! Released nodes read and write these bytes, so a change needs a new number of `PROTOCOL`: see
+//! "Change a format" in `CONTRIBUTING.md`. Editing the bytes here is not enough to make a test
+//! pass, because each frame must also be in `frozen/protocol-*/bytes.txt`.
 
 mod handshake;
+mod hashes;
 mod ops;
 mod reclaiming;
 mod topics;
@@ -12,10 +13,10 @@ mod topics;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_core::{
-    AtomicMessage, Chunk, ChunkKey, ConfigHistory, Dot, DotSet, Dots, Dropped, Entry, Evict,
-    ExecutedReply, ExecutedRequest, Following, Incarnation, JoinState, Kind, LeaderPriority,
+    AtomicMessage, Chunk, ChunkKey, ChunkPage, ConfigHistory, Dot, DotSet, Dots, Dropped, Entry,
+    Evict, ExecutedReply, ExecutedRequest, Following, Incarnation, JoinState, Kind, LeaderPriority,
     LiveSet, Merge, Message, Millis, NodeId, NodeInfo, OriginDigest, OriginalWrite, OwnerDown,
-    PastConfig, Policy, Reply, Request, RequestId, Route, SyncBegin, SyncBody, SyncEnd,
+    PastConfig, Policy, Refused, Reply, Request, RequestId, Route, SyncBegin, SyncBody, SyncEnd,
     SyncPurpose, SyncRequest, TableConfig, TableId, Timestamp, VersionVector, Versioned, WriteMeta,
 };
 use tombolo_wire::{
@@ -23,6 +24,8 @@ use tombolo_wire::{
     encode_dump_request, encode_message, encode_ping, encode_pong, encode_sync_processed,
     split_frame,
 };
+
+include!("../../frozen/check.rs");
 
 const TABLE: TableId = TableId(0xa1);
 const SENDER: Incarnation = Incarnation(0x51);
@@ -40,7 +43,13 @@ fn hex(text: &str) -> Vec<u8> {
 #[track_caller]
 fn assert_bytes(bytes: &[u8], golden: &str) {
     let spelled: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(bytes, hex(golden), "the frame is {spelled} now");
+    assert_eq!(
+        bytes,
+        hex(golden),
+        "the frame is {spelled} now; undo the change, or follow \"Change a format\" in \
+         CONTRIBUTING.md"
+    );
+    assert_frozen(&format!("frame-{:08x}", tombolo_wire::checksum(bytes)), bytes);
 }
 
 /// Checks that the message is encoded to these bytes, and that these bytes are decoded to the
@@ -327,6 +336,16 @@ fn sync_chunk() {
 }
 
 #[test]
+fn sync_chunk_with_a_page() {
+    let key = Box::from(&b"k"[..]);
+    let page = ChunkPage { key, records: 2, is_entire_key: true, bytes: Box::from(&b"page"[..]) };
+    check(
+        sync(SyncBody::Chunk(Chunk { pages: vec![page], ..Chunk::default() })),
+        "1a000000 05 a100000000000000 02 0a 00 00 00 00 00 01 01 6b 02 01 04 70616765",
+    );
+}
+
+#[test]
 fn sync_done() {
     let live = vec![LiveSet { origin: SENDER, live: DotSet::from_iter([1, 2, 5]) }];
     let pending_removals = Dots::from([(OTHER, DotSet::from_iter([400]))]);
@@ -410,6 +429,21 @@ fn busy() {
     tombolo_wire::encode_busy(&mut out);
     assert_bytes(&out, "01000000 17");
     assert_eq!(decode_frame(&out[4..]), Ok(Frame::Busy));
+}
+
+#[test]
+fn strict() {
+    let mut out = Vec::new();
+    tombolo_wire::encode_strict(&mut out, &[&b"a"[..], &b"bc"[..]]);
+    assert_bytes(&out, "04000000 1c 616263");
+    assert_eq!(decode_frame(&out[4..]), Ok(Frame::Strict(b"abc")));
+}
+
+#[test]
+fn the_header_of_a_packet() {
+    let mut out = Vec::new();
+    tombolo_wire::packet(&mut out, tombolo_wire::encode_busy);
+    assert_frozen("packet", &out);
 }
 
 #[test]
@@ -506,4 +540,25 @@ fn atomic_request_and_reply() {
         "2b000000 0d a100000000000000 07 5200000000000000 04 02 01 01 5100000000000000 09 00 \
          01 03 6f6c64 00 01 02 6e31 00",
     );
+}
+
+#[test]
+fn replies_to_requests_that_were_not_executed() {
+    let id = RequestId { origin: OTHER, number: 4 };
+    let message = |reply| serial(AtomicMessage::Reply { id, attempt: 2, reply });
+    let head = "0d a100000000000000 07 5200000000000000 04 02";
+    check(message(Reply::Retry), &format!("15000000 {head} 02"));
+    check(message(Reply::Uncertain), &format!("15000000 {head} 03"));
+    for (reason, golden) in [
+        (Refused::NoProcedure, "00"),
+        (Refused::Panicked, "01"),
+        (Refused::Changed, "02"),
+        (Refused::Memory, "03"),
+        (Refused::Overdue, "04"),
+        (Refused::TooLarge, "05"),
+        (Refused::Contended, "06"),
+        (Refused::UnresolvedConflict, "07"),
+    ] {
+        check(message(Reply::Refused(reason)), &format!("16000000 {head} 04 {golden}"));
+    }
 }
