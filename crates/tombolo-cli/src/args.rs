@@ -8,11 +8,12 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use clap::builder::{OsStringValueParser, PathBufValueParser, TypedValueParser as _};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 
 use crate::client::{Api, CONNECTION_HEADING, DEFAULT_HTTP, NodeAddress};
-use crate::config::{Flags, parse_duration, parse_size};
+use crate::config::{Flags, check_directory, parse_duration, parse_size};
 use crate::export::ExportArgs;
 use crate::try_function::TryFunctionArgs;
 
@@ -53,6 +54,8 @@ pub struct TlsArgs {
     /// For example, certs/ca.pem from `tombolo certs init`.
     #[arg(long, global = true, value_name = "FILE", env = "TOMBOLO_CA")]
     #[arg(help_heading = CONNECTION_HEADING)]
+    // The default parser refuses an empty `TOMBOLO_CA`, even for commands that do not use it.
+    #[arg(value_parser = OsStringValueParser::new().map(PathBuf::from))]
     pub ca: Option<PathBuf>,
 }
 
@@ -225,6 +228,7 @@ pub struct CertsArgs {
     pub command: CertsCommand,
     /// Directory of the certificates and keys.
     #[arg(long, global = true, value_name = "DIR", default_value = "certs")]
+    #[arg(value_parser = PathBufValueParser::new().try_map(check_directory))]
     pub dir: PathBuf,
 }
 

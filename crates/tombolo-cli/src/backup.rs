@@ -7,7 +7,9 @@
 //!   temporary name, and renamed once it is complete.
 //! - A damaged file must not be restored in part. So it is uploaded twice, first as a dry run.
 
+use std::fs::File;
 use std::io::{self, BufWriter, Seek as _, Write};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use anyhow::{Context, anyhow, bail};
@@ -22,7 +24,7 @@ use crate::client::{Api, ApiError, STATUS_TIMEOUT, percent_encoded};
 use crate::exit::{Exit, status_of};
 use crate::interrupt::remove_on_signal;
 use crate::terminal::{self, Progress, Unit, print_line};
-use crate::text::{bytes, grouped};
+use crate::text::{bytes, grouped, shell_word};
 
 /// Runs `tombolo backup`.
 pub fn backup(api: &Api, args: &BackupArgs) -> Exit {
@@ -213,11 +215,15 @@ pub fn restore(api: &Api, args: &RestoreArgs) -> Exit {
 
 fn upload_backup(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result<RestoreView> {
     let failed = || format!("cannot read {}", args.file.display());
-    let file = std::fs::File::open(&args.file).with_context(failed)?;
+    let file = File::open(&args.file).with_context(failed)?;
     // The body is streamed, but the HTTP header needs its length in advance.
     let metadata = file.metadata().with_context(failed)?;
     if !metadata.is_file() {
         bail!("{} is not a regular file. Name the file of a backup", args.file.display());
+    }
+    if starts_with(&file, b"REDIS") || starts_with(&file, b"VALKEY") {
+        let path = shell_word(&args.file.to_string_lossy());
+        bail!("{path} is an RDB file, not a Tombolo backup. Use `tombolo import {path}`");
     }
     let length = metadata.len();
     let table = args.table.as_ref().map(|table| format!("&table={}", percent_encoded(table)));
@@ -234,6 +240,12 @@ fn upload_backup(api: &Api, args: &RestoreArgs, dry_run: bool) -> anyhow::Result
     let progress = Progress::start(doing, Unit::Bytes, Some(length));
     let response = progress.poll_during(done, || api.upload(&path, file, length));
     Ok(api.parsed(&response?)?)
+}
+
+/// Returns true if the first bytes of `file` are `magic`. The file's position does not change.
+pub(crate) fn starts_with(file: &File, magic: &[u8]) -> bool {
+    let mut start = vec![0; magic.len()];
+    file.read_exact_at(&mut start, 0).is_ok() && start == magic
 }
 
 fn table_summary(table: &RestoredTable, exact: bool) -> String {

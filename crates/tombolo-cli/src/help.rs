@@ -1,4 +1,4 @@
-//! The layout of `--help`, the manual pages, and the errors for removed subcommands.
+//! The layout of `--help`, the manual pages, and the errors for common mistakes.
 //!
 //! The texts of the commands and flags are the doc comments in [`crate::args`]. This module groups
 //! the commands by task, which clap cannot do, and adds an example to each command. `-h` and
@@ -11,6 +11,13 @@
 //! For `tombolo ping`, clap would only report an unrecognized subcommand. This module turns that
 //! error into one that names the replacement. The old names are not declared as hidden subcommands,
 //! because the generated shell completions would still offer those.
+//!
+//! # Flags of clients
+//!
+//! `--tls`, `--ca` and `--user` are global flags, so clap accepts them for every command. But a
+//! user who runs `tombolo serve --tls` expects a node with TLS, and would get one without. So the
+//! commands that are not clients of a node hide these flags, and refuse them. They ignore the
+//! variables `TOMBOLO_CA` and `TOMBOLO_USER`, which a shell may have set for other commands.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -18,10 +25,12 @@ use std::{fs, io};
 
 use anyhow::anyhow;
 use clap::error::{ContextKind, ErrorKind};
-use clap::{Arg, ArgAction, Command, CommandFactory, Subcommand};
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Command, CommandFactory, Subcommand};
 use clap_complete::{Shell, generate_to};
 
 use crate::args::{self, Cli, ManualArgs};
+use crate::config::Setting;
 use crate::exit::Exit;
 use crate::usage_error::UsageError;
 
@@ -112,6 +121,14 @@ const REMOVED_SUBCOMMANDS: [(&str, &str); 4] = [
     ),
 ];
 
+/// The global flags that say how a client connects to a node.
+const CLIENT_FLAGS: [&str; 3] = ["tls", "ca", "user"];
+
+/// The commands to which [`CLIENT_FLAGS`] do not apply. `check` is not among them, because it
+/// connects to the running node.
+const NON_CLIENTS: [&str; 7] =
+    ["serve", "demo", "certs", "secret", "try-function", "manual", "version"];
+
 /// Returns the command line of [`Cli`] with its complete help.
 pub(crate) fn command() -> Command {
     let help = Arg::new("help")
@@ -122,12 +139,45 @@ pub(crate) fn command() -> Command {
         .help("Prints a summary; `tombolo help COMMAND` prints the details");
     let command = Cli::command().disable_help_flag(true).arg(help).after_help(FOOTER);
     // With a width limit, clap would move long descriptions to a second line.
-    let command = command.term_width(0);
+    let command = hide_client_flags(command.term_width(0));
     let groups = groups(&command);
     let template = format!(
         "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{groups}Options:\n{{options}}{{after-help}}"
     );
     command.help_template(template).mut_subcommands(|child| with_examples(child, ""))
+}
+
+/// Removes [`CLIENT_FLAGS`] from the help of [`NON_CLIENTS`]. clap does not copy a global flag to a
+/// subcommand that has a flag of the same name, so each of these commands gets hidden copies.
+fn hide_client_flags(command: Command) -> Command {
+    let flags = command.get_arguments().filter(|it| CLIENT_FLAGS.contains(&it.get_id().as_str()));
+    let hidden = Vec::from_iter(flags.map(|flag| flag.clone().hide(true)));
+    command.mut_subcommands(|child| {
+        if NON_CLIENTS.contains(&child.get_name()) { child.args(hidden.clone()) } else { child }
+    })
+}
+
+/// Returns true if the subcommand connects to a node as [`CLIENT_FLAGS`] say.
+pub(crate) fn is_client(matches: &ArgMatches) -> bool {
+    matches.subcommand_name().is_none_or(|name| !NON_CLIENTS.contains(&name))
+}
+
+/// Fails if one of [`CLIENT_FLAGS`] is on the command line. Their variables do not count.
+pub(crate) fn refuse_client_flags(matches: &ArgMatches) -> Result<(), UsageError> {
+    let is_typed = |flag: &&str| matches.value_source(flag) == Some(ValueSource::CommandLine);
+    let Some(flag) = CLIENT_FLAGS.into_iter().find(is_typed) else { return Ok(()) };
+    let name = matches.subcommand_name().unwrap_or_default();
+    let advice = match (name, flag) {
+        ("serve", "user") => "To define the users of a node, set --password or --acl-file",
+        ("serve", _) => {
+            "To serve clients over TLS, set --tls-cert and --tls-key; `tombolo certs` creates the \
+             files"
+        }
+        _ => "Leave it out",
+    };
+    Err(UsageError(format!(
+        "--{flag} is for commands that connect to a node, not for `tombolo {name}`. {advice}"
+    )))
 }
 
 /// Lists the commands under their headings, with one line for each command.
@@ -157,12 +207,36 @@ fn with_examples(command: Command, parent: &str) -> Command {
     command.after_help(text).mut_subcommands(|child| with_examples(child, &path))
 }
 
-/// Returns an error that names the replacement, if clap rejected the command line of this process
-/// because of a removed subcommand.
-pub(crate) fn explain_removed_subcommand(error: &clap::Error) -> Option<UsageError> {
-    if error.kind() != ErrorKind::InvalidSubcommand {
+/// Returns a more helpful error than clap's, if clap rejected the command line of this process
+/// because of a well-known mistake.
+pub(crate) fn explain(error: &clap::Error) -> Option<UsageError> {
+    match error.kind() {
+        ErrorKind::InvalidSubcommand => explain_removed_subcommand(error),
+        ErrorKind::UnknownArgument => explain_redis_argument(error),
+        _ => None,
+    }
+}
+
+/// Names the flag to use, if `serve` or `check` got an argument in the style of `redis-server`:
+/// a flag such as `--port`, or a configuration file without a flag.
+fn explain_redis_argument(error: &clap::Error) -> Option<UsageError> {
+    let mut words = std::env::args_os().skip(1).filter_map(|word| word.into_string().ok());
+    let name = words.find(|word| args::Command::has_subcommand(word))?;
+    if name != "serve" && name != "check" {
         return None;
     }
+    let typed = error.get(ContextKind::InvalidArg)?.to_string();
+    let replacement = match typed.strip_prefix("--") {
+        Some(option) => Setting::for_redis_option(option)?.usage(),
+        None if typed.ends_with(".toml") => format!("--config {typed}"),
+        None if Path::new(&typed).is_file() => "--config FILE.toml".to_owned(),
+        None => return None,
+    };
+    Some(UsageError(format!("unexpected argument `{typed}`. Did you mean {replacement}?")))
+}
+
+/// Names the replacement of a removed subcommand.
+fn explain_removed_subcommand(error: &clap::Error) -> Option<UsageError> {
     let typed = error.get(ContextKind::InvalidSubcommand)?.to_string();
     let (name, advice) = REMOVED_SUBCOMMANDS.into_iter().find(|(name, _)| *name == typed)?;
     // clap reports `tombolo certs ping` in the same way, but `certs` never had that subcommand.

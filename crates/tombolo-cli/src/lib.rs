@@ -43,7 +43,7 @@ pub mod verify;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches};
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
 use args::{Cli, Command};
 use client::Api;
@@ -52,22 +52,24 @@ use usage_error::UsageError;
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    let matches = help::command().try_get_matches();
-    let result = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
-        Ok(cli) => run(cli),
-        Err(error) => {
-            Err(help::explain_removed_subcommand(&error).unwrap_or_else(|| error.exit()).into())
-        }
+    let result = match help::command().try_get_matches() {
+        Ok(matches) => run(&matches),
+        Err(error) => Err(help::explain(&error).unwrap_or_else(|| error.exit()).into()),
     };
     result.unwrap_or_else(|error| exit::report(&error))
 }
 
-fn run(cli: Cli) -> Exit {
-    // The TLS and user options apply to every subcommand.
-    if cli.tls.tls || cli.tls.ca.is_some() {
-        client::use_tls(cli.tls.ca.as_deref()).map_err(|error| UsageError(error.to_string()))?;
+fn run(matches: &ArgMatches) -> Exit {
+    let cli = Cli::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
+    if help::is_client(matches) {
+        if cli.tls.tls || cli.tls.ca.is_some() {
+            client::use_tls(cli.tls.ca.as_deref())
+                .map_err(|error| UsageError(format!("--tls, --ca or TOMBOLO_CA: {error}")))?;
+        }
+        client::log_in_as(cli.user);
+    } else {
+        help::refuse_client_flags(matches)?;
     }
-    client::log_in_as(cli.user);
     match cli.command {
         Command::Serve(args) => serve::run(&args),
         Command::Status(command) => command.run(status::run),

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use serde_json::{Value, json};
+use tombolo_node::Consistency;
 use tombolo_node::status::TableStatus;
 use tombolo_server::http::view::{Json, LeaseView, LeasesView};
 
@@ -73,7 +74,10 @@ fn post_config(api: &Api, path: &str, name: &str, mut body: Value) -> Exit {
         String::new()
     };
     let index = body.get("index").map(|index| format!(" index={index}")).unwrap_or_default();
-    print_line(format!("table {}: {}{version}{index}", table.name, table.config));
+    // The text of a configuration omits the default mode, which a user of Redis does not expect.
+    let is_eventual = table.config.consistency == Consistency::Eventual;
+    let mode = if is_eventual { " consistency=eventual" } else { "" };
+    print_line(format!("table {}: {}{mode}{version}{index}", table.name, table.config));
     Ok(ExitCode::SUCCESS)
 }
 

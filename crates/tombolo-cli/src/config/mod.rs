@@ -19,7 +19,7 @@ mod settings;
 mod value;
 
 pub use settings::{Config, Flags, SETTINGS, Setting, Sources};
-pub use value::{MaxMemory, byte_count as parse_size};
+pub use value::{MaxMemory, byte_count as parse_size, check_directory};
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -53,11 +53,12 @@ impl Config {
     }
 
     /// Refuses to serve other machines without credentials, unless the operator asks for it.
-    fn check_credentials(&self) -> Result<(), UsageError> {
+    fn check_credentials(&self, sources: &Sources) -> Result<(), UsageError> {
         let is_open = |address: SocketAddr| !self.insecure && !address.ip().is_loopback();
-        let open = |flag, address, effect, credential| {
+        let open = |setting: &str, address, effect, credential| {
+            let origin = sources.origin(setting);
             Err(UsageError(format!(
-                "--{flag}: anyone who reaches {address} could {effect}. Set --{credential}, or add \
+                "{origin}: anyone who reaches {address} could {effect}. Set --{credential}, or add \
                  --insecure if only trusted machines can reach it"
             )))
         };
@@ -139,7 +140,7 @@ impl Config {
 
     /// Checks values that are valid alone, but may contradict each other.
     fn check_combinations(&self, sources: &Sources) -> Result<(), UsageError> {
-        self.check_credentials()?;
+        self.check_credentials(sources)?;
         self.check_strict(sources)?;
         self.check_tables(sources)?;
         for description in &self.discovery {

@@ -356,6 +356,17 @@ impl Setting {
         }
     }
 
+    /// Returns the setting that replaces an option of Redis, such as `resp` for `port`.
+    pub(crate) fn for_redis_option(option: &str) -> Option<&'static Setting> {
+        let (_, name) = REDIS_OPTIONS.into_iter().find(|(redis, _)| *redis == option)?;
+        SETTINGS.iter().find(|setting| setting.name == name)
+    }
+
+    /// Returns the flag with the placeholder of its value, such as `--resp IP:PORT`.
+    pub(crate) fn usage(&self) -> String {
+        format!("--{} {}", self.name, self.placeholder)
+    }
+
     /// Returns the position of the setting's heading in [`HELP_GROUPS`].
     pub(super) fn group(&self) -> Option<usize> {
         HELP_GROUPS.iter().position(|(_, names)| names.split(' ').any(|name| name == self.name))
@@ -476,6 +487,21 @@ fn variables_of(setting: &'static str) -> impl Iterator<Item = String> {
     std::iter::once(first.clone()).chain(more.map(move |number| format!("{first}_{number}")))
 }
 
+/// Returns the variable that was probably meant, if `name` is unknown but nearly equals a known
+/// variable. For example, `TOMBOLO_DATADIR` gives `TOMBOLO_DATA_DIR`.
+///
+/// Other unknown variables give `None`, because they are normal: Kubernetes sets `TOMBOLO_PORT`,
+/// `TOMBOLO_SERVICE_HOST` and more for a service named `tombolo`. That is also why this function
+/// does not use [`suggestion`], which finds all names with a long common prefix similar.
+pub(super) fn intended_variable(name: &str) -> Option<String> {
+    let max_typos = if name.strip_prefix("TOMBOLO_")?.len() < 8 { 1 } else { 2 };
+    let current = SETTINGS.iter().map(|setting| setting.name);
+    let former = SETTINGS.iter().filter_map(|setting| alias(setting.name));
+    let known = current.chain(former).chain(["config", "ca", "user"]).flat_map(variables_of);
+    let (typos, nearest) = known.map(|it| (strsim::osa_distance(name, &it), it)).min()?;
+    (1..=max_typos).contains(&typos).then_some(nearest)
+}
+
 impl FromArgMatches for Flags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let values = |name| matches.get_many(name).into_iter().flatten().cloned().collect();
@@ -515,8 +541,9 @@ impl<const N: usize> From<[(&'static str, &str); N]> for Flags {
 /// the name of its source, such as `--resp`, for error messages.
 pub struct Sources {
     given: BTreeMap<&'static str, (Vec<String>, String)>,
-    /// A warning for each value that a source of higher priority has overridden.
-    replaced: Vec<String>,
+    /// A warning for each value that a source of higher priority has overridden, and for each
+    /// misspelt variable.
+    warnings: Vec<String>,
 }
 
 impl fmt::Debug for Sources {
@@ -548,14 +575,14 @@ impl Sources {
         // The sources are added in ascending priority, and each replaces the values of the earlier
         // ones.
         let mut given = BTreeMap::new();
-        let mut replaced = Vec::new();
+        let mut warnings = Vec::new();
         let mut add = |texts: RawValues, origin: &dyn Fn(&str) -> String| {
             for (name, texts) in texts {
                 let earlier = given.insert(name, (texts.clone(), origin(name)));
                 if let Some((_, loser)) =
                     earlier.filter(|(old, _)| old.join(",") != texts.join(","))
                 {
-                    replaced.push(format!("{loser} is ignored: {} overrides it", origin(name)));
+                    warnings.push(format!("{loser} is ignored: {} overrides it", origin(name)));
                 }
             }
         };
@@ -566,16 +593,25 @@ impl Sources {
         add(raw_values(of_alias), &|name| variable_of(alias(name).unwrap_or(name)));
         add(raw_values(values), &variable_of);
         add(flags.0.clone(), &|name| format!("--{name}"));
-        Ok(Self { given, replaced })
+        Ok(Self { given, warnings })
     }
 
     /// Collects the values as [`Sources::collect`] does, with the environment of this process.
+    /// Also notes misspelt variables, for [`Sources::ignored_values`].
     ///
     /// # Errors
     ///
     /// As [`Sources::collect`].
     pub fn of_process(path: Option<&Path>, flags: &Flags) -> Result<Self, UsageError> {
-        Self::collect(path, flags, |name| env::var(name).ok())
+        let mut sources = Self::collect(path, flags, |name| env::var(name).ok())?;
+        for name in env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+            if let Some(intended) = intended_variable(&name) {
+                sources.warnings.push(format!(
+                    "{name} is ignored: there is no such variable. Did you mean {intended}?"
+                ));
+            }
+        }
+        Ok(sources)
     }
 
     /// Returns a warning for each value that was given but has no effect. `config` must have been
@@ -599,7 +635,7 @@ impl Sources {
             reasons.iter().filter(|(name, applies, _)| *applies && self.given.contains_key(name));
         let lines =
             ignored.map(|(name, _, why)| format!("{} is ignored: {why}", self.origin(name)));
-        self.replaced.iter().cloned().chain(lines).collect()
+        self.warnings.iter().cloned().chain(lines).collect()
     }
 
     /// Returns true if no source gives any setting.
@@ -617,7 +653,7 @@ impl Sources {
 
     /// Returns the source of a setting, such as `--resp` or `TOMBOLO_RESP`. It is empty if the
     /// setting was not given.
-    pub(super) fn origin(&self, name: &str) -> &str {
+    pub(crate) fn origin(&self, name: &str) -> &str {
         self.given.get(name).map_or("", |(_, origin)| origin)
     }
 
@@ -687,14 +723,17 @@ fn read_file(path: &Path) -> Result<RawValues, UsageError> {
     read_text(&std::fs::read_to_string(path).map_err(unreadable)?, path)
 }
 
-/// Keys of `redis.conf`, each with the setting that replaces it.
-const REDIS_KEYS: [(&str, &str); 6] = [
+/// Options of Redis, each with the setting that replaces it. Redis takes them as keys of
+/// `redis.conf` and as flags, so users try both.
+const REDIS_OPTIONS: [(&str, &str); 8] = [
     ("maxmemory", "max-memory"),
     ("port", "resp"),
     ("bind", "resp"),
     ("requirepass", "password"),
     ("dir", "data-dir"),
     ("save", "snapshot-every"),
+    ("replicaof", "join"),
+    ("slaveof", "join"),
 ];
 
 pub(super) fn read_text(text: &str, path: &Path) -> Result<RawValues, UsageError> {
@@ -714,9 +753,8 @@ pub(super) fn read_text(text: &str, path: &Path) -> Result<RawValues, UsageError
         // A misspelt key is an error, because ignoring it would silently leave the default in
         // place.
         let key = named(name).ok_or_else(|| {
-            let ours = REDIS_KEYS.iter().find(|(redis, _)| redis == name).map(|(_, ours)| ours);
-            let advice = ours
-                .map(|ours| format!("Did you mean {ours}?"))
+            let advice = Setting::for_redis_option(name)
+                .map(|ours| format!("Did you mean {}?", ours.name))
                 .or_else(|| suggestion(name, SETTINGS.iter().map(|setting| setting.name)))
                 .unwrap_or_else(|| "`tombolo serve --help` lists the settings".to_owned());
             UsageError(format!("{}: there is no key `{name}`. {advice}", path.display()))

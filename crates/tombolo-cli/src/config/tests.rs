@@ -164,6 +164,8 @@ fn an_invalid_value_is_refused_with_a_description_of_valid_ones() {
         ("TOMBOLO_CONFLICT_LOG_BYTES", "-1", value::SIZE.accepted),
         ("TOMBOLO_CONFLICT_LOG_BYTES", "99999999999999999999", value::SIZE.accepted),
         ("TOMBOLO_CONFLICT_LOG_BYTES", "1MB/s", value::SIZE.accepted),
+        ("TOMBOLO_DATA_DIR", "~/tombolo", value::DIRECTORY.accepted),
+        ("TOMBOLO_ACL_FILE", "~/users.acl", value::FILE.accepted),
         ("TOMBOLO_FAULT_INJECTION", "yes", value::BOOLEAN.accepted),
         ("TOMBOLO_LOG", "inof", value::FILTER.accepted),
         ("TOMBOLO_LOG", "tombolo=loud", value::FILTER.accepted),
@@ -229,6 +231,19 @@ fn an_unknown_key_is_named_with_the_similar_one() {
     assert_eq!(error, "node.toml: there is no key `lisen`. Did you mean listen?");
     let error = config(Flags::default(), &[], Some("maxmemory = '1gb'")).unwrap_err();
     assert_eq!(error, "node.toml: there is no key `maxmemory`. Did you mean max-memory?");
+}
+
+#[test]
+fn only_a_near_miss_counts_as_a_misspelt_variable() {
+    let intended = |name: &str| settings::intended_variable(&format!("TOMBOLO_{name}"));
+    for (typed, meant) in [("DATADIR", "DATA_DIR"), ("JION", "JOIN"), ("PASWORD", "PASSWORD")] {
+        assert_eq!(intended(typed), Some(format!("TOMBOLO_{meant}")));
+    }
+    let known = ["DATA_DIR", "SNAPSHOT_DIR", "SECRET_2", "CONFIG", "CA", "USER"];
+    let of_kubernetes = ["PORT", "SERVICE_HOST", "SERVICE_PORT_RESP", "PORT_7379_TCP", "HTTP_PORT"];
+    for name in known.into_iter().chain(of_kubernetes) {
+        assert_eq!(intended(name), None, "{name}");
+    }
 }
 
 #[test]

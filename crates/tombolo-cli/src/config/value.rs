@@ -4,7 +4,7 @@
 //! completes the error message: "`5` is not valid. Expected a positive integer with a unit".
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tombolo_node::{Ack, Consistency, Evict, FailoverScope};
@@ -239,20 +239,36 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
 
 pub(super) const DIRECTORY: ValueType<PathBuf> = ValueType {
     placeholder: "DIR",
-    accepted: "the path of a directory, which is created if it does not exist",
-    parse: ValueParser::One(nonempty_path),
+    accepted: "the path of a directory. Tombolo does not expand `~`, so write the full path",
+    parse: ValueParser::One(path),
 };
 
 pub(super) const FILE: ValueType<PathBuf> = ValueType {
     placeholder: "FILE.pem",
-    accepted: "the path of a file, not its content",
-    parse: ValueParser::One(|text| nonempty_path(text).filter(|_| !text.contains("-----BEGIN"))),
+    accepted: "the path of a file, not its content. Tombolo does not expand `~`, so write the full \
+               path",
+    parse: ValueParser::One(|text| path(text).filter(|_| !text.contains("-----BEGIN"))),
 };
 
 pub(super) const ACL_FILE: ValueType<PathBuf> = ValueType { placeholder: "FILE", ..FILE };
 
-fn nonempty_path(text: &str) -> Option<PathBuf> {
-    (!text.is_empty()).then(|| PathBuf::from(text))
+fn path(text: &str) -> Option<PathBuf> {
+    Some(PathBuf::from(text)).filter(|path| is_usable(path))
+}
+
+/// Returns false for an empty path, and for a path that starts with `~/`. Only a shell expands `~`,
+/// and not in a file or in `--data-dir=~/x`. The node would create a directory named `~`.
+fn is_usable(path: &Path) -> bool {
+    !path.as_os_str().is_empty() && !path.starts_with("~")
+}
+
+/// Checks the path of a directory, for a flag that is not a setting.
+///
+/// # Errors
+///
+/// A description of the accepted values.
+pub fn check_directory(path: PathBuf) -> Result<PathBuf, String> {
+    if is_usable(&path) { Ok(path) } else { Err(format!("expected {}", DIRECTORY.accepted)) }
 }
 
 pub(super) const SIZE: ValueType<usize> = ValueType {

@@ -257,8 +257,13 @@ impl NodePlan {
     fn arguments(&self) -> String {
         // The tour cuts links, which a node allows only with `--fault-injection`.
         let NodePlan { name, resp, http, cluster, others, placement } = self;
-        let join =
-            if others.is_empty() { String::new() } else { format!(" --join {}", others.join(",")) };
+        // A node expects as many nodes as `--join` has addresses, so the list includes its own.
+        let own = placement.as_ref().map_or(cluster, |placement| &placement.relay);
+        let join = if others.is_empty() {
+            String::new()
+        } else {
+            format!(" --join {own},{}", others.join(","))
+        };
         let zonal = placement.as_ref().map_or_else(String::new, |SitePlacement { zone, relay }| {
             format!(" --zone {zone} --advertise {relay} --consistency zonal --failover-scope site")
         });

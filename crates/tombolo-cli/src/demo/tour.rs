@@ -105,8 +105,8 @@ pub(super) fn play(cluster: &mut Cluster) -> ExitCode {
                 ExitCode::FAILURE
             };
         }
-        let took = format!(", {} for the step", measured(step_started.elapsed()));
-        Page::new(colours).part(Tone::Plain, "   ").part(Tone::Good, "held").line(took).print();
+        let took = format!(" in {}", measured(step_started.elapsed()));
+        Page::new(colours).part(Tone::Plain, "   ").part(Tone::Good, "passed").line(took).print();
     }
     let passed = format!("all {} steps passed, {}", STEPS.len(), measured(started.elapsed()));
     Page::new(colours).gap().toned(Tone::Good, passed).print();

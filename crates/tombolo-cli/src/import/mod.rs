@@ -36,6 +36,7 @@ use std::process::ExitCode;
 
 use anyhow::{anyhow, bail};
 
+use crate::backup::starts_with;
 use crate::exit::{Exit, status_of};
 use crate::terminal::print_note;
 use crate::usage_error::UsageError;
@@ -63,6 +64,13 @@ pub fn run(args: &ImportArgs) -> Exit {
 
 fn from_file(args: &ImportArgs, has_written: &mut bool) -> Exit {
     let file = open(&args.source)?;
+    if starts_with(&file, b"TOMBOLO\n") {
+        bail!(
+            "{} is a Tombolo backup or snapshot, not an RDB file. For a backup, use `tombolo \
+             restore`",
+            args.source
+        );
+    }
     let mut target = Target::open(&args.node.resp)?;
     if args.compare {
         return Comparison::new(&mut target, args.merge).with_file(&file).map(status_of);

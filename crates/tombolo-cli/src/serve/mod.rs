@@ -63,10 +63,19 @@ pub fn run(args: &ServeArgs) -> Exit {
     let config = Config::new(&sources)?;
     let log = start_log(&config.log, config.log_json);
     sources.ignored_values(&config).iter().for_each(|line| warn!("{line}"));
+    if config.data_dir.is_none() {
+        info!(
+            "no data directory (--data-dir): this node saves nothing to disk, and starts empty \
+             unless another node has the data"
+        );
+    }
     let ended = run_node(&config, args.exit_with_parent);
     let code = match ended {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
+        Err(mut error) => {
+            if let Some(cannot_listen) = error.downcast_mut::<node::ListenError>() {
+                cannot_listen.name_source(&sources);
+            }
             error!("{error:#}");
             if !tracing::enabled!(tracing::Level::ERROR) {
                 // With the log off, the reason must still be visible somewhere.

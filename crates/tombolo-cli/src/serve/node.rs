@@ -32,7 +32,7 @@ use tracing::{info, warn};
 
 use super::Connections;
 use crate::check;
-use crate::config::Config;
+use crate::config::{Config, Sources};
 use crate::timeouts::{NODE_SHUTDOWN_TIMEOUT, SENTINEL_MARGIN};
 
 /// The resources of the machine that a node may use.
@@ -334,26 +334,46 @@ fn open_listeners(config: &Config) -> anyhow::Result<Listeners> {
     })
 }
 
+/// The node cannot listen on the address of a setting.
+#[derive(Debug, thiserror::Error)]
+#[error("{origin}: {reason}")]
+pub(super) struct ListenError {
+    setting: &'static str,
+    /// The source of the address, such as `--resp` or `TOMBOLO_RESP`.
+    origin: String,
+    reason: String,
+}
+
+impl ListenError {
+    /// Makes the message name the variable or file that gave the address, in place of the flag.
+    pub(super) fn name_source(&mut self, sources: &Sources) {
+        let origin = sources.origin(self.setting);
+        if !origin.is_empty() {
+            self.origin = origin.to_owned();
+        }
+    }
+}
+
 /// Explains why the address given with `--flag` cannot be used, and what to do.
-fn cannot_listen(flag: &str, address: SocketAddr, error: &io::Error) -> anyhow::Error {
+fn cannot_listen(flag: &'static str, address: SocketAddr, error: &io::Error) -> anyhow::Error {
     let port = address.port();
-    match error.kind() {
-        io::ErrorKind::AddrInUse => anyhow::anyhow!(
-            "--{flag}: port {port} on {} is in use, perhaps by another node. Stop what uses it \
+    let reason = match error.kind() {
+        io::ErrorKind::AddrInUse => format!(
+            "port {port} on {} is in use, perhaps by another node. Stop what uses it \
              (`ss -ltnp 'sport = :{port}'` shows it), or choose another with --{flag} IP:PORT",
             address.ip()
         ),
-        io::ErrorKind::AddrNotAvailable => anyhow::anyhow!(
-            "--{flag}: {} is not an address of this machine. Choose a local address with --{flag} \
-             IP:PORT",
+        io::ErrorKind::AddrNotAvailable => format!(
+            "{} is not an address of this machine. Choose a local address with --{flag} IP:PORT",
             address.ip()
         ),
-        io::ErrorKind::PermissionDenied => anyhow::anyhow!(
-            "--{flag}: port {port} needs privileges that this user does not have. Choose one above \
-             1023 with --{flag} IP:PORT"
+        io::ErrorKind::PermissionDenied => format!(
+            "port {port} needs privileges that this user does not have. Choose one above 1023 with \
+             --{flag} IP:PORT"
         ),
-        _ => anyhow::anyhow!("--{flag}: cannot listen on {address}: {error}"),
-    }
+        _ => format!("cannot listen on {address}: {error}"),
+    };
+    anyhow::Error::new(ListenError { setting: flag, origin: format!("--{flag}"), reason })
 }
 
 /// Works out the addresses that the Sentinel on `listener` gives to clients. `resp` is the local

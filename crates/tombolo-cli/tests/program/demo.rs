@@ -35,6 +35,7 @@ fn all_steps_of_the_tour_succeed() {
     assert_eq!(warns, env!("OPT_LEVEL") == "0", "{output}");
     for text in [
         "all 10 steps passed",
+        "\n   passed in ",
         "the write stays",
         "the later wins",
         "SIGKILL n3",
@@ -120,6 +121,9 @@ fn a_dead_node_is_reported_and_the_others_keep_running() {
     rustix::process::kill_process(pid, Signal::KILL).unwrap();
     demo.wait_for_output("n2 stopped unexpectedly: killed by SIGKILL");
     demo.wait_for_output("tombolo serve --name n2");
+    wait_until("n1 misses one of three nodes", || {
+        run_in_shell("tombolo status", base_port).contains("only 2 of 3 expected nodes are up")
+    });
     let first = format!("127.0.0.1:{base_port}");
     assert!(Client::connect(&first, crate::common::WAIT_TIMEOUT).unwrap().call(&["PING"]).is_ok());
 }

@@ -135,3 +135,25 @@ fn an_interrupted_command_leaves_no_part_of_its_file() {
     assert_eq!(process.wait().code(), Some(130));
     assert_eq!(files(), 0);
 }
+
+#[test]
+fn restore_and_import_each_name_the_other_for_its_kind_of_file() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = |name: &str| folder.path().join(name).display().to_string();
+    let node = Node::start("one", &[]);
+    node.wait_until_ready();
+    let run = |command: &str, name: &str| {
+        let mut program = tombolo();
+        program.env("TOMBOLO_HTTP", node.http()).env("TOMBOLO_RESP", node.resp());
+        let output = program.args([command, &file(name)]).output().unwrap();
+        (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
+    };
+    for (writer, name, wrong_reader, advice) in [
+        ("export", "dump.rdb", "restore", "`tombolo import "),
+        ("backup", "all.backup", "import", "`tombolo restore`"),
+    ] {
+        assert_eq!(run(writer, name).0, Some(0));
+        let (code, error) = run(wrong_reader, name);
+        assert!(code == Some(1) && error.contains(advice), "{error}");
+    }
+}

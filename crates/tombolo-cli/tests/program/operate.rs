@@ -211,7 +211,8 @@ fn tables_are_altered_while_the_cluster_runs() {
     let altered = run_ok(&nodes[1], &["alter", "list", "--owner-down", "hide", "--ttl", "none"]);
     assert_eq!(
         altered,
-        "table list: kind=ordered_set policy=newest owner_down=hide config_version=1\n"
+        "table list: kind=ordered_set policy=newest owner_down=hide consistency=eventual \
+         config_version=1\n"
     );
     wait_until("altered everywhere", || {
         run(&nodes[2], &["status"]).1.lines().any(|line| {

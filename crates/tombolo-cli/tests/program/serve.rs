@@ -154,6 +154,84 @@ fn an_unknown_key_in_the_file_is_named() {
     assert!(error.contains("there is no key `respp`. Did you mean resp?"), "{error}");
 }
 
+/// Runs a command that must fail with the exit status 2, and returns its stderr.
+fn usage_error(line: &str) -> String {
+    let mut command = tombolo();
+    command.args(line.split(' '));
+    let mut process = Process::start(command);
+    assert_eq!(process.wait().code(), Some(2), "{line}");
+    process.output()
+}
+
+#[test]
+fn only_clients_accept_and_list_the_flags_of_clients() {
+    for (line, advice) in [
+        ("serve --tls", "--tls-cert and --tls-key"),
+        ("--ca ca.pem serve", "--tls-cert and --tls-key"),
+        ("serve --user ada", "--acl-file"),
+        ("demo --tls", "not for `tombolo demo`"),
+        ("certs issue n1 --ca ca.pem", "not for `tombolo certs`"),
+    ] {
+        let error = usage_error(line);
+        assert!(error.contains(advice), "{line}: {error}");
+    }
+    for (name, is_client) in [("serve", false), ("demo", false), ("check", true)] {
+        let help = tombolo().args([name, "--help"]).output().unwrap().stdout;
+        assert_eq!(String::from_utf8_lossy(&help).contains("--ca <FILE>"), is_client, "{name}");
+    }
+}
+
+#[test]
+fn a_node_starts_despite_foreign_variables_and_warns_of_a_misspelt_one() {
+    for ca_file in ["/no/such/ca.pem", ""] {
+        let mut command = tombolo();
+        command.arg("serve").args(addresses(free_ports(3)));
+        command.envs([("TOMBOLO_CA", ca_file), ("TOMBOLO_USER", "ada")]);
+        command.envs([("TOMBOLO_SERVICE_HOST", "10.0.0.1"), ("TOMBOLO_DATADIR", "data")]);
+        let process = Process::start(command);
+        process.wait_for_output("serves RESP");
+        let log = process.output();
+        assert_eq!(log.matches(" is ignored").count(), 1, "{log}");
+        assert!(log.contains("Did you mean TOMBOLO_DATA_DIR?"), "{log}");
+        assert!(log.contains("no data directory"), "{log}");
+    }
+}
+
+#[test]
+fn an_argument_of_redis_server_names_the_flag_to_use() {
+    for (line, advice) in [
+        ("serve --port 6379", "Did you mean --resp IP:PORT?"),
+        ("serve --bind=0.0.0.0", "Did you mean --resp IP:PORT?"),
+        ("serve --requirepass x", "Did you mean --password PASSWORD?"),
+        ("serve --dir data", "Did you mean --data-dir DIR?"),
+        ("serve --replicaof n1 6379", "Did you mean --join HOST:PORT"),
+        ("serve node.toml", "Did you mean --config node.toml?"),
+        ("check node.toml", "Did you mean --config node.toml?"),
+        ("status --port 7380", "unexpected argument '--port' found"),
+    ] {
+        let error = usage_error(line);
+        assert!(error.contains(advice), "{line}: {error}");
+    }
+}
+
+#[test]
+fn a_directory_with_a_tilde_is_refused() {
+    for line in ["serve --data-dir=~/tombolo", "certs init --dir=~/certs"] {
+        let error = usage_error(line);
+        assert!(error.contains("does not expand `~`"), "{line}: {error}");
+    }
+}
+
+#[test]
+fn an_unusable_address_names_the_variable_that_gave_it() {
+    for (password, reason) in [("x", "192.0.2.1 is not an address"), ("", "anyone who reaches")] {
+        let mut command = tombolo();
+        command.arg("serve");
+        command.envs([("TOMBOLO_RESP", "192.0.2.1:7379"), ("TOMBOLO_PASSWORD", password)]);
+        Process::start(command).wait_for_output(&format!("TOMBOLO_RESP: {reason}"));
+    }
+}
+
 #[test]
 fn values_that_contradict_each_other_are_refused_like_invalid_ones() {
     let names = (0..9).map(|number| format!("c{number}")).collect::<Vec<_>>().join(",");
@@ -272,7 +350,8 @@ fn a_node_creates_its_configured_tables_and_warns_if_the_cluster_differs() {
     assert!(create(&["other", "--index", "4"]).contains("database 4 is the table rooms"));
     for _ in 0..2 {
         let printed = create(&["codes", "--index", "5"]);
-        assert_eq!(printed, "table codes: kind=set policy=newest owner_down=keep index=5\n");
+        let settings = "kind=set policy=newest owner_down=keep consistency=eventual index=5";
+        assert_eq!(printed, format!("table codes: {settings}\n"));
     }
     assert!(create(&["other", "--index", "5"]).contains("database 5 is the table codes"));
     assert!(!node.process.output().contains("`tables`"));
