@@ -11,3 +11,16 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: ./test
+
+  semver:
+    runs-on: ubuntu-24.04
+    env:
+      # The JSON of rustdoc is unstable. Raise this together with cargo-semver-checks in `./test`.
+      RUSTUP_TOOLCHAIN: "1.95"
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The baseline of the API is an earlier commit.
+          fetch-depth: 0
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: ./test semver
