@@ -53,14 +53,17 @@ const LOCAL_WRITE_BUDGET: usize = 16;
 const RECORDS_PER_DUMP_STEP: usize = 1_024;
 
 /// Approximate size of one write in a log entry, in bytes.
+#[cfg(feature = "strict")]
 const ENTRY_BYTES_PER_WRITE: usize = 32;
 
 /// Approximate number of copies of an entry that exist while it goes to the disk and to the
 /// followers.
+#[cfg(feature = "strict")]
 const ENTRY_COPIES: usize = 6;
 
 /// Bytes that a transaction of a strict table may always write to its Raft log entry, even if the
 /// node's memory budget for clients is nearly used up.
+#[cfg(feature = "strict")]
 const MIN_ENTRY_BUDGET: usize = 8 << 20;
 
 /// Ops, and the acknowledgements that have arrived for them.
