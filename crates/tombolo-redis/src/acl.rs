@@ -5,7 +5,7 @@
 //! `db=…`, which limits a user to some tables.
 //!
 //! The permissions are grouped into [`Selector`]s. [`User::check`] allows a [`Request`] if one
-//! selector allows all of it. The command's [`Spec`](crate::spec::Spec) says which keys, channels
+//! selector allows all of it. The command's [`Spec`] says which keys, channels
 //! and tables the request uses, and which permissions it needs on them.
 //!
 //! This module only parses and evaluates rules. The server stores the users in an internal table,
