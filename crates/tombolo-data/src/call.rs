@@ -232,7 +232,8 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
 }
 
 fn encode_into(value: &impl Serialize, capacity: usize) -> Vec<u8> {
-    postcard::to_extend(value, Vec::with_capacity(capacity)).expect("a vector takes any size")
+    postcard::serialize_with_flavor(value, Vec::with_capacity(capacity))
+        .expect("a vector takes any size")
 }
 
 fn execute_operations(transaction: &mut Transaction<'_>, bytes: &[u8]) -> Result<Vec<u8>, Refused> {
@@ -375,7 +376,7 @@ impl SharedCall {
     /// Returns true if these operations may be a part. The operations must be small, and so must
     /// any result that they can have.
     pub fn accepts(operations: &[AtomicOp]) -> bool {
-        let size = || postcard::experimental::serialized_size(operations);
+        let size = || postcard::serialized_size(operations);
         operations.len() <= MAX_PART_OPERATIONS
             && operations.iter().all(is_small)
             && size().is_ok_and(|size| size <= MAX_PART_BYTES)
@@ -520,7 +521,7 @@ pub(crate) fn execute_parts(
 fn append_with_length(bytes: &mut Vec<u8>, value: &impl serde::Serialize) {
     let start = bytes.len();
     bytes.extend_from_slice(&[0; 2]);
-    *bytes = postcard::to_extend(value, std::mem::take(bytes)).expect("a vector takes any size");
+    postcard::to_extend(value, bytes).expect("a vector takes any size");
     let length = u16::try_from(bytes.len() - start - 2).expect("the caller has checked the size");
     bytes[start..start + 2].copy_from_slice(&length.to_le_bytes());
 }

@@ -223,7 +223,7 @@ impl<'a> Piece<'a> {
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
-        *out = postcard::to_extend(self, std::mem::take(out)).expect("a vector takes any size");
+        postcard::to_extend(self, out).expect("a vector takes any size");
     }
 
     /// The approximate number of writes that restoring the piece takes.

@@ -68,8 +68,9 @@ impl Directory {
     /// that a recovery has lost. The files of older member ids are removed.
     pub(crate) fn bind(&self, member_id: MemberId, cluster_id: &ClusterId) -> io::Result<()> {
         let previous = self.identity()?.map(|(member_id, _)| self.of(member_id));
-        let mut bytes = postcard::to_extend(&(member_id, cluster_id), IDENTITY.to_vec())
-            .map_err(io::Error::other)?;
+        let mut bytes =
+            postcard::serialize_with_flavor(&(member_id, cluster_id), IDENTITY.to_vec())
+                .map_err(io::Error::other)?;
         bytes.extend(checksum(&bytes));
         disk::save(&self.path.join("identity"), &bytes)?;
         // The marker may be missing, so ignore an error.

@@ -104,7 +104,7 @@ pub(crate) struct NodeCondition {
 
 impl Message {
     fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("a vector takes any size")
+        postcard::to_vec(self).expect("a vector takes any size")
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Message> {

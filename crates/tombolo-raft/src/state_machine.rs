@@ -346,7 +346,7 @@ impl Snapshot {
         out.write_all(SNAPSHOT)?;
         state(&mut out)?;
         let length = out.2;
-        out.write_all(&postcard::to_stdvec(meta).map_err(io::Error::other)?)?;
+        out.write_all(&postcard::to_vec(meta).map_err(io::Error::other)?)?;
         out.write_all(&length.to_le_bytes())?;
         out.write_all(&out.1.digest().to_le_bytes())?;
         out.flush().map(|()| length - START)

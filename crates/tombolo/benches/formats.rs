@@ -80,7 +80,7 @@ fn formats<T: Serialize + DeserializeOwned>() -> [Format<T>; 5] {
         },
         Format {
             name: "postcard (no names)",
-            write: |value| postcard::to_extend(value, Vec::with_capacity(128)).unwrap(),
+            write: |value| postcard::serialize_with_flavor(value, Vec::with_capacity(128)).unwrap(),
             read: |bytes| postcard::from_bytes(bytes).unwrap(),
         },
     ]

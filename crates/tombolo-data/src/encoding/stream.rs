@@ -24,7 +24,6 @@
 //! format, because every `XADD` writes one of each.
 
 use super::bytes::{Bytes, push_varint, take_varint};
-use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;
@@ -455,35 +454,7 @@ impl Delivery<'_> {
 
 /// Appends a value to `bytes`.
 pub(crate) fn encode(value: &impl Serialize, bytes: Vec<u8>) -> Vec<u8> {
-    postcard::serialize_with_flavor(value, Appender(bytes)).expect("a vector takes any size")
-}
-
-/// Appends postcard's output to a vector. Most numbers in a stream's records take one byte, for
-/// which `postcard::to_extend` would call `memcpy`.
-struct Appender(Vec<u8>);
-
-impl Flavor for Appender {
-    type Output = Vec<u8>;
-
-    #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
-        Ok(())
-    }
-
-    #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        match bytes {
-            [byte] => self.0.push(*byte),
-            _ => self.0.extend_from_slice(bytes),
-        }
-        Ok(())
-    }
-
-    #[inline]
-    fn finalize(self) -> postcard::Result<Vec<u8>> {
-        Ok(self.0)
-    }
+    postcard::serialize_with_flavor(value, bytes).expect("a vector takes any size")
 }
 
 /// Decodes the value of a stream's record. A malformed value, which only a forged backup can

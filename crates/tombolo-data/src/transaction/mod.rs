@@ -1548,7 +1548,7 @@ impl<'a> Announcement<'a> {
     }
 
     fn append_to(&self, all: &mut Vec<u8>) {
-        *all = postcard::to_extend(self, std::mem::take(all)).expect("a vector takes any size");
+        postcard::to_extend(self, all).expect("a vector takes any size");
     }
 
     /// Decodes announcements, up to the first that is malformed.

@@ -190,7 +190,7 @@ impl LogEntryBuilder<'_> {
 }
 
 fn append(entry: &mut Vec<u8>, value: &impl Serialize) {
-    *entry = postcard::to_extend(value, std::mem::take(entry)).expect("a vector takes any size");
+    postcard::to_extend(value, entry).expect("a vector takes any size");
 }
 
 fn compact(transaction: &mut Transaction<'_>) {

@@ -82,7 +82,7 @@ impl Node {
         };
         let mut out = Vec::new();
         let mut writer = ContainerWriter::new(ContainerKind::Backup, &mut out);
-        writer.raw().extend(postcard::to_stdvec(&header).expect("a vector takes any size"));
+        writer.raw().extend(postcard::to_vec(&header).expect("a vector takes any size"));
         // A backup of one table also includes the records of system tables that it depends on: its
         // database numbers, and the source of its Lua conflict function.
         let mut extras = Vec::new();

@@ -716,7 +716,7 @@ impl SnapshotWriter {
         let new = NewFile::create_as(path.with_extension("snapshot.tmp"), path)?;
         let mut out = Vec::new();
         let mut writer = ContainerWriter::new(ContainerKind::Snapshot, &mut out);
-        let header = postcard::to_stdvec(header).map_err(io::Error::other)?;
+        let header = postcard::to_vec(header).map_err(io::Error::other)?;
         writer.raw().extend_from_slice(&header);
         // The header is not a message, so it has a block of its own.
         writer.end_block(&mut out);

@@ -806,7 +806,7 @@ impl EnvelopeHeader<'_> {
     fn encode(&self, out: &mut Vec<u8>, bytes: &[u8]) {
         let mut prefix = Vec::with_capacity(64);
         prefix.extend_from_slice(ENVELOPE_PREFIX);
-        let topic = postcard::to_extend(self, prefix).expect("a vector takes any size");
+        let topic = postcard::serialize_with_flavor(self, prefix).expect("a vector takes any size");
         tombolo_wire::encode_published(out, &topic, bytes);
     }
 
@@ -926,7 +926,7 @@ mod tests {
             (routed(StreamStep::Early { number: 9, after: 5 }), &[2, 7, 8, 3, 9, 5]),
         ];
         for (header, bytes) in heads {
-            assert_eq!(postcard::to_stdvec(&header).unwrap(), bytes);
+            assert_eq!(postcard::to_vec(&header).unwrap(), bytes);
         }
     }
 }

@@ -345,7 +345,7 @@ pub(super) fn executed_reply(payload: &[u8]) -> Reply {
 }
 
 pub(super) fn encode(head: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(head).expect("a vector takes any size")
+    postcard::to_vec(head).expect("a vector takes any size")
 }
 
 /// A span of the log in which one process executes all requests. A Raft term has one or more.

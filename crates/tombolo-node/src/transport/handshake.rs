@@ -157,7 +157,7 @@ impl NodeProfile {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("a vector takes any size")
+        postcard::to_vec(self).expect("a vector takes any size")
     }
 
     /// Decodes a profile, and ignores the fields that a later release has added. Malformed bytes

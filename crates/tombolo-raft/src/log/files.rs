@@ -22,7 +22,9 @@
 use super::{Batch, EntryLocation, EntrySource, LogContents, SECTOR};
 use crate::directory::LOG;
 use crate::types::Entry;
+use postcard::{DeserializerError, UnexpectedEnd};
 use serde::{Deserialize, Serialize};
+use std::convert::Infallible;
 use std::io::{self, Read, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -100,7 +102,7 @@ impl LogFiles {
 
     /// Makes a batch durable, and returns the locations of its entries.
     pub(super) fn write(&mut self, batch: &Batch) -> io::Result<Vec<EntryLocation>> {
-        let (mut frame, mut locations) = encode(batch).map_err(io::Error::other)?;
+        let (mut frame, mut locations) = encode(batch)?;
         let len = frame.len() as u64;
         let mut segment = self.head.last();
         let is_new = segment.used + len > segment.size;
@@ -160,7 +162,8 @@ impl LogFiles {
     /// damage, and does not mistake it for an interrupted write.
     pub(super) fn write_head(&self) -> io::Result<()> {
         self.dir.on(HEAD, |path| {
-            let mut bytes = postcard::to_io(&self.head, LOG.to_vec()).map_err(io::Error::other)?;
+            let mut bytes = postcard::serialize_with_flavor(&self.head, LOG.to_vec())
+                .map_err(io::Error::other)?;
             bytes.extend(xxh3_64(&bytes).to_le_bytes());
             let new = path.with_file_name(NEW_HEAD);
             let mut file = self.dir.disk.create(&new)?;
@@ -262,14 +265,15 @@ fn header(salt: u64, segment: u64, at: u64, len: u64, checksum: u64) -> [u8; HEA
 
 /// Encodes a batch as a *frame*, the form in which it is written to disk. The frame's header is
 /// left as zeros. Also returns the location of each entry, relative to the start of the frame.
-fn encode(batch: &Batch) -> postcard::Result<(Vec<u8>, Vec<EntryLocation>)> {
+fn encode(batch: &Batch) -> io::Result<(Vec<u8>, Vec<EntryLocation>)> {
     let mut frame = Vec::with_capacity(4096);
     frame.resize(HEADER, 0);
-    postcard::to_io(&(&batch.metadata, batch.end, batch.entries.len()), &mut frame)?;
+    postcard::to_extend(&(&batch.metadata, batch.end, batch.entries.len()), &mut frame)
+        .map_err(io::Error::other)?;
     let mut locations = Vec::with_capacity(batch.entries.len());
     for entry in &batch.entries {
         let at = frame.len();
-        postcard::to_io(entry, &mut frame)?;
+        postcard::to_extend(entry, &mut frame).map_err(io::Error::other)?;
         locations.push(location(0, at as u64, &frame[at..]));
     }
     frame.resize(frame.len().next_multiple_of(SECTOR as usize), 0);
@@ -281,7 +285,7 @@ fn decode(
     segment: u64,
     frame_end: u64,
     body: &[u8],
-) -> postcard::Result<(Batch, Vec<EntryLocation>)> {
+) -> Result<(Batch, Vec<EntryLocation>), DeserializerError<UnexpectedEnd, Infallible>> {
     let ((metadata, end, count), mut rest) = postcard::take_from_bytes::<(_, _, usize)>(body)?;
     let mut batch = Batch { metadata, end, entries: Vec::new(), oldest: None };
     let mut locations = Vec::new();

@@ -274,7 +274,8 @@ impl Trailer {
     /// Returns the complete response: `replies`, this trailer, and the trailer's length.
     pub(super) fn append_to(&self, replies: Vec<u8>) -> Vec<u8> {
         let start = replies.len();
-        let mut response = postcard::to_extend(self, replies).expect("a vector takes any bytes");
+        let mut response =
+            postcard::serialize_with_flavor(self, replies).expect("a vector takes any bytes");
         response.extend(((response.len() - start) as u64).to_le_bytes());
         response
     }
@@ -424,8 +425,7 @@ impl ChunkedRemoval {
             }
             Ok(())
         });
-        let mut response =
-            postcard::to_extend(&rest, Vec::new()).expect("a vector takes any bytes");
+        let mut response = postcard::to_vec(&rest).expect("a vector takes any bytes");
         response.extend(serve(txn, &ExecutorHost::new(table), call.bytes()));
         response
     }

@@ -59,7 +59,7 @@ pub struct CallHeader<'a> {
 impl<'a> CallHeader<'a> {
     /// Encodes the header at the end of `bytes`.
     pub(super) fn encode(&self, bytes: Vec<u8>) -> Vec<u8> {
-        postcard::to_extend(self, bytes).expect("a vector takes any bytes")
+        postcard::serialize_with_flavor(self, bytes).expect("a vector takes any bytes")
     }
 
     /// Decodes the header of a call, and returns the rest of the call too.

@@ -60,7 +60,7 @@ impl WaitQueueUpdate {
 
     /// Encodes the update for [`WaitQueues::run`].
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, Vec::new()).expect("a vector takes any bytes")
+        postcard::to_vec(self).expect("a vector takes any bytes")
     }
 }
 

@@ -427,7 +427,7 @@ impl<V: Serialize> Serialize for Compact<V> {
         if is_digesting::<S>() {
             return serializer.serialize_newtype_struct("Compact", &self.0);
         }
-        let bytes = postcard::to_stdvec(&self.0).map_err(S::Error::custom)?;
+        let bytes = postcard::to_vec(&self.0).map_err(S::Error::custom)?;
         serializer.serialize_bytes(&bytes)
     }
 }

@@ -588,7 +588,7 @@ async fn send_bytes(table: &RawTable, procedure: &str, argument: &[u8]) -> Resul
 async fn a_malformed_shared_request_writes_nothing() {
     let pair = Pair::ordered().await;
     let raw = pair.follower.as_ref();
-    let ops = postcard::to_extend(&vec![AtomicOp::new("k", Edit::Add(1))], Vec::new()).unwrap();
+    let ops = postcard::to_vec(&vec![AtomicOp::new("k", Edit::Add(1))]).unwrap();
     let part = [&(ops.len() as u16).to_le_bytes()[..], &ops].concat();
     let none_cancelled = [0; 4];
     let malformed = [
