@@ -99,7 +99,7 @@ impl LeaseId {
     /// Returns the keys of the lease's two internal records: first the *grant*, which creates the
     /// lease, then the *term*, which says when it ends.
     pub fn records(self) -> [[u8; 13]; 2] {
-        [b'g', b't'].map(|kind| {
+        b"gt".map(|kind| {
             let mut key = [kind; 13];
             key[..4].copy_from_slice(&LeaseId::RECORDS);
             key[4..12].copy_from_slice(&self.0.to_be_bytes());

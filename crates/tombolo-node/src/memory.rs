@@ -471,7 +471,7 @@ impl Loan {
     pub(crate) fn raise_to(&mut self, bytes: usize) -> bool {
         let more = bytes.saturating_sub(self.bytes);
         let add = |lent: usize| lent.checked_add(more).filter(|all| *all <= self.memory.lendable());
-        if more > 0 && self.memory.lent.fetch_update(Relaxed, Relaxed, add).is_err() {
+        if more > 0 && self.memory.lent.try_update(Relaxed, Relaxed, add).is_err() {
             return false;
         }
         self.bytes += more;

@@ -146,7 +146,7 @@ fn percent_decoded(text: &str) -> Vec<u8> {
     for part in parts {
         match part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
             Some(byte) => bytes.extend([byte].into_iter().chain(part[2..].bytes())),
-            None => bytes.extend([b'%'].into_iter().chain(part.bytes())),
+            None => bytes.extend("%".bytes().chain(part.bytes())),
         }
     }
     bytes
@@ -276,7 +276,8 @@ impl Source {
     fn dumps_of(&self, replies: &[Reply]) -> anyhow::Result<(Vec<Option<Dump>>, StreamPosition)> {
         let position = position_of(replies)?;
         let base = if self.has_pexpiretime { 0 } else { position.time };
-        let dumps = replies.chunks_exact(3).map(|it| replies::dump(&it[1], &it[2], base));
+        let dumps =
+            replies.as_chunks().0.iter().map(|[_, dump, expiry]| replies::dump(dump, expiry, base));
         Ok((dumps.collect(), position))
     }
 

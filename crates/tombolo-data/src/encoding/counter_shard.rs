@@ -103,7 +103,7 @@ impl CounterShard {
     #[inline(always)]
     pub(crate) fn integer_in(value: &[u8]) -> Option<(u64, i64)> {
         let (_, VersionedTotal { version, total }) = parse_plain_shard(value)?;
-        Some((version, total.as_integer()?)).filter(|_| version > 0)
+        (version > 0).then_some((version, total.as_integer()?))
     }
 
     /// Encodes a plain shard with an integer total, in a cluster of `cluster_size` nodes.

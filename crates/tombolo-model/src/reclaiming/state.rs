@@ -221,8 +221,8 @@ impl State {
             Step::Sync(node, other) => next.sync(node, other, &history, limits),
             Step::Op(node, origin) => next.apply_op(node, origin, &history, limits),
         }
-        for node in 0..limits.nodes {
-            next.note_change(node, self.nodes[node].live, &history, limits);
+        for (node, before) in self.nodes[..limits.nodes].iter().enumerate() {
+            next.note_change(node, before.live, &history, limits);
         }
         if next.nodes[..limits.nodes].iter().all(|node| *node == next.nodes[0]) {
             next.idle = [true; 3];

@@ -1436,7 +1436,7 @@ impl JsonToValue {
         let mut out = Vec::new();
         rmp::encode::write_map_len(&mut out, entries.len().try_into().ok()?).ok()?;
         // The entries that the example has come first, in its order.
-        for pair in examples.chunks_exact(2) {
+        for pair in examples.as_chunks::<2>().0 {
             let name = match head(pair[0])? {
                 Item::Text(name) => String::from_utf8_lossy(name).into_owned(),
                 _ => to_json(pair[0], usize::MAX).unwrap_or_default(),

@@ -288,7 +288,7 @@ impl ResolutionPasses {
         let one_more = |running| {
             (running <= hung_calls && running < MAX_CONCURRENT_PASSES).then_some(running + 1)
         };
-        self.running.fetch_update(Relaxed, Relaxed, one_more).is_ok()
+        self.running.try_update(Relaxed, Relaxed, one_more).is_ok()
     }
 
     /// Ends a pass over the table's conflicts. `has_decided` is true if the policy has chosen a

@@ -570,11 +570,11 @@ fn hsetex(txn: &mut Transaction<'_>, args: Args<'_>, reply: &mut ReplyBuffer) ->
     }
     let now = txn.now();
     let mut hash = txn.hash_mut(key)?;
-    for pair in pairs.chunks_exact(2) {
-        let expires = expiry.after(expiry_of(hash.get(pair[0])?));
+    for &[field, value] in pairs.as_chunks().0 {
+        let expires = expiry.after(expiry_of(hash.get(field)?));
         match expires {
-            Some(when) if when <= now => hash.remove(pair[0])?,
-            _ => hash.insert(pair[0], pair[1], expires)?,
+            Some(when) if when <= now => hash.remove(field)?,
+            _ => hash.insert(field, value, expires)?,
         };
     }
     txn.announce(b'h', "hset", key);

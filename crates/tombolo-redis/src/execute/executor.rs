@@ -579,7 +579,7 @@ impl<'e> Executor<'e> {
         let client = self.header.client;
         let Some(database) = self.selected.filter(|_| client.wants(b'm')) else { return };
         for key in spec.keys_of(args).filter(|key| !transaction.exists(key)) {
-            let forms = [b'K', b'E'].into_iter().filter(|form| client.wants(*form));
+            let forms = b"KE".iter().copied().filter(|form| client.wants(*form));
             for (channel, payload) in forms.map(|it| notification(it, database, "keymiss", key)) {
                 self.buffer_message(PendingMessage {
                     is_shard: false,

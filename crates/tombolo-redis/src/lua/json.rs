@@ -591,7 +591,7 @@ fn escape(text: &[u8]) -> Result<(char, usize), &'static str> {
 /// Decodes one `\uXXXX`, or two that form a UTF-16 surrogate pair.
 fn unicode_escape(text: &[u8]) -> Option<(char, usize)> {
     const ESCAPE_LENGTH: usize = 6;
-    let units = text.chunks_exact(ESCAPE_LENGTH).map_while(|escape| {
+    let units = text.as_chunks::<ESCAPE_LENGTH>().0.iter().map_while(|escape| {
         escape.strip_prefix(b"\\u")?.iter().try_fold(0, |unit: u16, digit| {
             Some(unit << 4 | char::from(*digit).to_digit(16)? as u16)
         })

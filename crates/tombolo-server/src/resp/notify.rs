@@ -664,7 +664,7 @@ impl KeyspacePublisher {
         let wanted = names.iter().filter(|(class, _)| classes.has(*class));
         for (_, name) in wanted {
             // Both forms may be on: one channel for each key, and one for each kind of event.
-            for form in [b'K', b'E'].into_iter().filter(|form| classes.has(*form)) {
+            for form in b"KE".iter().copied().filter(|form| classes.has(*form)) {
                 let (channel, message) = notification(form, database, name, key);
                 node.publish_here(channel, message);
             }

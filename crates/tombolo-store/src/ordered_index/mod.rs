@@ -770,7 +770,7 @@ fn common_prefix(one: SplitKey<'_>, other: SplitKey<'_>) -> usize {
 fn equal_bytes(one: &[u8], other: &[u8]) -> usize {
     // Comparing 32 bytes at a time is faster than comparing single bytes, and keys may be long.
     const PIECE: usize = 32;
-    let pieces = one.chunks_exact(PIECE).zip(other.chunks_exact(PIECE));
+    let pieces = one.as_chunks::<PIECE>().0.iter().zip(other.as_chunks::<PIECE>().0);
     let equal = pieces.take_while(|(one, other)| one == other).count() * PIECE;
     let bytes = one[equal..].iter().zip(&other[equal..]);
     equal + bytes.take_while(|(one, other)| one == other).count()

@@ -547,7 +547,7 @@ fn compare(row: &RowRef<'_>, sort_key: SortKey<'_>, numbers: Option<[u64; 3]>) -
 fn prefetch_cells(bytes: &[u8]) {
     // The processor loads cache lines in pairs. A page above 8 KiB has only one element, and needs
     // no search.
-    for pair in bytes[..bytes.len().min(8 << 10)].chunks_exact(2 * CACHE_LINE) {
+    for pair in bytes[..bytes.len().min(8 << 10)].as_chunks::<{ 2 * CACHE_LINE }>().0 {
         prefetch_line(&raw const pair[CACHE_LINE]);
     }
 }

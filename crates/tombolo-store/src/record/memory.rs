@@ -587,7 +587,7 @@ impl Record {
             (count & BUSY == 0).then_some(count + 1)
         };
         // `Acquire` pairs with the `Release` in `end_loan`, so the reader sees all edits.
-        let added = self.header().count.fetch_update(Ordering::Acquire, Ordering::Relaxed, add);
+        let added = self.header().count.try_update(Ordering::Acquire, Ordering::Relaxed, add);
         added.ok().map(|_| Record(self.0))
     }
 
@@ -610,7 +610,7 @@ impl Record {
     pub(crate) unsafe fn lend(&self) -> Option<Record> {
         let lend = |count: u32| (count & (BUSY | REFERENCES) == 1).then_some(count + 1 + BUSY);
         // `Acquire` makes the reads of all former owners happen before the writer's edits.
-        let lent = self.header().count.fetch_update(Ordering::Acquire, Ordering::Relaxed, lend);
+        let lent = self.header().count.try_update(Ordering::Acquire, Ordering::Relaxed, lend);
         lent.ok().map(|_| Record(self.0))
     }
 

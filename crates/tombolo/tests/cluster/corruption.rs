@@ -15,7 +15,7 @@ const WRONG: &[u8] = b"balance=500";
 fn damage(bytes: &mut [u8], armed: &AtomicUsize) {
     let Some(at) = bytes.windows(RIGHT.len()).position(|part| part == RIGHT) else { return };
     let down = |count: usize| count.checked_sub(1);
-    if armed.fetch_update(Ordering::SeqCst, Ordering::SeqCst, down).is_ok() {
+    if armed.try_update(Ordering::SeqCst, Ordering::SeqCst, down).is_ok() {
         bytes[at..at + WRONG.len()].copy_from_slice(WRONG);
     }
 }

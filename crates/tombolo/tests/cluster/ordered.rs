@@ -86,7 +86,7 @@ async fn every_write_of_a_typed_table_is_made_by_the_leader() {
 async fn a_hot_key_on_the_leader_makes_no_write_of_a_follower_fail() {
     let (_nodes, leader, follower) = typed().await;
     let noise = async {
-        for number in 0.. {
+        for number in 0..u32::MAX {
             leader.insert(&1, &number).ack(Ack::Local).await.unwrap();
             tokio::task::yield_now().await;
         }
