@@ -203,7 +203,7 @@ pub(crate) fn internal_table_config() -> TableConfig {
     TableConfig::last_writer_wins()
 }
 
-/// Refuses a new table while the memory is full: even an empty table takes about 40 KB.
+/// Refuses a new table while the memory is full: even an empty table takes up to 52 KB.
 pub(crate) fn check_free_memory(node: &Node, name: &str) -> Result<(), tombolo_node::WriteError> {
     let is_full = node.memory().percent().is_some_and(|percent| percent >= 100);
     let is_refused = is_full && node.raw_table(name).is_none();

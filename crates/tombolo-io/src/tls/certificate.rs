@@ -341,7 +341,12 @@ pub enum TlsError {
         error: rustls::Error,
     },
     /// The key does not match the certificate, or one of the files has an unsupported format.
-    #[error("{} and {} cannot be used together: {error}", .certificate.display(), .key.display())]
+    #[error(
+        "{} and {} cannot be used together ({error}). Check that the key belongs to this \
+         certificate",
+        .certificate.display(),
+        .key.display()
+    )]
     UnusablePair {
         /// The file of the certificate.
         certificate: PathBuf,

@@ -518,11 +518,13 @@ fn unknown(session: &mut Session, args: Args<'_>) -> Failure {
 /// Returns a hint for a Redis command that Tombolo lacks on purpose, or else an empty string.
 fn alternative(name: &[u8]) -> &'static str {
     let is_any = |names: &[&str]| names.iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()));
-    if is_any(&["save", "bgsave", "bgrewriteaof"]) {
+    if is_any(&["save", "bgsave", "bgrewriteaof", "lastsave"]) {
         "(a Tombolo node with --data-dir writes snapshots automatically; to save a copy now, run \
          `tombolo backup FILE`)"
     } else if is_any(&["replicaof", "slaveof", "failover"]) {
         "(Tombolo has no masters and replicas; to add a node, start it with --join)"
+    } else if is_any(&["shutdown"]) {
+        "(to stop a Tombolo node, send it SIGTERM, or press Ctrl-C)"
     } else {
         ""
     }
