@@ -44,7 +44,9 @@ async function pause() {
 }
 
 function ioredis(options) {
-  const Redis = require("ioredis");
+  // The package "ioredis" is version 5, because unstorage has a peer dependency on that version.
+  // BullMQ and Bull load the same package. All other programs get version 6 under this alias.
+  const Redis = require("ioredis-6");
   const client = new Redis({ host, port, ...options });
   client.on("error", () => {});
   return client;
@@ -60,9 +62,12 @@ function keyv() {
   const { Keyv } = require("keyv");
   const KeyvRedis = require("@keyv/redis").default;
   // Throw on errors, or a broken connection would look like a cache miss, and so like a lost write.
-  const options = { throwOnErrors: true };
-  const cache = new Keyv(new KeyvRedis(url, options), options);
-  cache.on("error", () => {});
+  const store = new KeyvRedis(url, { throwOnErrors: true });
+  const cache = new Keyv(store);
+  // Keyv throws only while it has no listener for errors. It must then not receive the store's
+  // connection errors, because those would be thrown outside any call, and end the process.
+  store.removeAllListeners("error");
+  store.on("error", () => {});
   return cache;
 }
 
@@ -159,7 +164,8 @@ programs["node-redis with its cache"] = async () => {
 };
 
 programs["connect-redis"] = async () => {
-  const { RedisStore } = require("connect-redis");
+  // The package exports only to `import`, which ignores NODE_PATH. So load its file directly.
+  const { RedisStore } = require(`${process.env.NODE_PATH}/connect-redis/dist/connect-redis.js`);
   const session = require("express-session");
   const app = require("express")();
   const store = new RedisStore({ client: await nodeRedis() });
@@ -456,8 +462,9 @@ programs["Bull at volume"] = async () => {
 /** The version of the package that a program is named after. */
 function version(name) {
   const packages = {
-    "ioredis (list of nodes)": "ioredis",
-    "ioredis with Sentinel": "ioredis",
+    "ioredis": "ioredis-6",
+    "ioredis (list of nodes)": "ioredis-6",
+    "ioredis with Sentinel": "ioredis-6",
     "node-redis": "redis",
     "node-redis with Sentinel": "redis",
     "node-redis with its cache": "redis",
