@@ -7,6 +7,8 @@ on:
   workflow_dispatch:
 permissions:
   contents: read
+env:
+  RUSTUP_TOOLCHAIN: "1.100"
 jobs:
   sample:
     runs-on: ubuntu-24.04
@@ -19,9 +21,10 @@ jobs:
     env:
       MUTANTS_CRATE: ${{ matrix.crate }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: MUTANTS_SAMPLE=$((3 * GITHUB_RUN_NUMBER + ${{ matrix.shard }})) ./test cargo-mutants
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: ${{ matrix.crate }}-${{ matrix.shard }}

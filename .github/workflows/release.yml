@@ -5,6 +5,8 @@ on:
     tags: ["v*"]
 permissions:
   contents: read
+env:
+  RUSTUP_TOOLCHAIN: "1.100"
 jobs:
   build:
     strategy:
@@ -17,16 +19,17 @@ jobs:
       contents: read
       packages: write
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - name: The tag is the version of the program and of the chart
         run: |
           grep -qx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
           grep -qx "version: ${GITHUB_REF_NAME#v}" ops/helm/tombolo/Chart.yaml
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: ops/build
       - run: ops/debian/build target/static/tombolo
       - name: The program under the name of its architecture
         run: cp target/static/tombolo "target/debian/tombolo-linux-${{ matrix.architecture }}"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.architecture }}
           path: |
@@ -51,8 +54,8 @@ jobs:
       contents: write
       packages: write
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v7
+      - uses: actions/download-artifact@v8
         with:
           path: files
           merge-multiple: true

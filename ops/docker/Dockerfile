@@ -1,6 +1,6 @@
 # docker build -f ops/docker/Dockerfile -t tombolo .
 # With `--build-context program=target/static`, it takes the program that ops/build has made.
-FROM docker.io/library/rust:1.95-bookworm AS build
+FROM docker.io/library/rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN ops/build
