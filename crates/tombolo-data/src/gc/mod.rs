@@ -295,11 +295,10 @@ impl GarbageCollector {
             let Some(found) = found else { continue };
             let before = transaction.written();
             let racing_bytes = self.racing.resets.bytes + found.garbage_bytes();
-            let is_crowded = racing_bytes > cluster.limits.waiting_bytes;
             let evictions = &self.evictions;
             let waiting = &mut self.waiting;
             let mut visit =
-                KeyVisit { transaction, found: &*found, cluster, waiting, evictions, is_crowded };
+                KeyVisit { transaction, found: &*found, cluster, waiting, evictions, racing_bytes };
             match visit.free(waited)? {
                 NextVisit::AtOnce => unfinished.push(key),
                 NextVisit::Round => {
@@ -536,9 +535,8 @@ impl NotedKeys {
 #[derive(Default)]
 struct RacingKeys {
     /// The keys of deleted counters for which an increment is still in transit. Their *resets*, the
-    /// records that cancel the increments, must stay meanwhile. If their bytes exceed
-    /// [`TableLimits::waiting_bytes`], resets that evictions have written are freed without
-    /// waiting.
+    /// records that cancel the increments, must stay meanwhile. If they take too much memory,
+    /// resets that evictions have written are freed without waiting ([`KeyVisit::is_racing`]).
     resets: NotedKeys,
     /// The keys in which only the TTL record must stay, to expire an element that is still in
     /// transit.
@@ -730,10 +728,10 @@ struct KeyVisit<'v, 't, 'k> {
     cluster: &'v ClusterView<'k>,
     waiting: &'v mut WaitingKeys,
     evictions: &'v RecentEvictions,
-    /// True if too much memory, more than [`TableLimits::waiting_bytes`], is taken by *resets* that
-    /// wait for increments in transit ([`RacingKeys`]). A reset is the record by which a delete
-    /// cancels a counter shard. Resets that evictions have written are then freed without waiting.
-    is_crowded: bool,
+    /// The bytes of the *resets* that wait for increments in transit ([`RacingKeys`]), together
+    /// with the garbage of this key. A reset is the record by which a delete cancels a counter
+    /// shard.
+    racing_bytes: usize,
 }
 
 impl KeyVisit<'_, '_, '_> {
@@ -889,9 +887,12 @@ impl KeyVisit<'_, '_, '_> {
     /// - The shard's writer is reachable, and may have made a further increment before it got the
     ///   reset.
     ///
-    /// Both waits end within a bounded number of rounds. A reset that an eviction has written is
-    /// treated differently, because keeping it takes memory, and so causes further evictions. Such
-    /// a reset waits only in the second case, and only while `is_crowded` is false.
+    /// Both waits end within a bounded number of rounds. A reset that an eviction has written waits
+    /// only while `racing_bytes` is small, because keeping it takes memory, and so causes further
+    /// evictions. The first case may use half of [`TableLimits::waiting_bytes`]. The second case
+    /// has all of `waiting_bytes` on top of that, so that the first case cannot crowd it out: an
+    /// old total that returns with a further increment stays for good, while a cancelled increment
+    /// shows only until the shard's last increment arrives.
     fn is_racing(&self, subkey: Subkey<'_>) -> bool {
         let cluster = self.cluster;
         let is_only_writer = self.transaction.start.rules.is_ordered && !cluster.has_remote_peers;
@@ -910,10 +911,10 @@ impl KeyVisit<'_, '_, '_> {
                 && !cluster.covers(&cluster.confirmed, &record)
                 && !is_written_elsewhere(subkey, cluster)
         };
-        match is_evicted {
-            true => !self.is_crowded && may_be_extended(),
-            false => is_undelivered || may_be_extended(),
-        }
+        let may_wait = |budget| !is_evicted || self.racing_bytes <= budget;
+        let delivery_budget = cluster.limits.waiting_bytes / 2;
+        is_undelivered && may_wait(delivery_budget)
+            || may_wait(delivery_budget + cluster.limits.waiting_bytes) && may_be_extended()
     }
 
     /// Returns true if the key's TTL record must be kept even if memory is short, because an

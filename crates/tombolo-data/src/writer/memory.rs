@@ -19,8 +19,8 @@
 //! it. A *victim* is a key that was chosen for eviction.
 
 use super::{Keyspace, Writer};
-use crate::encoding::Subkey;
-use crate::eviction::{RECORD_OVERHEAD, Victim};
+use crate::encoding::{RecordRole, Subkey};
+use crate::eviction::{RECORD_OVERHEAD, ReplicationState, Victim};
 use crate::gc::cluster_progress::LeaseContacts;
 use crate::gc::{ClusterView, GcProgress};
 use crate::records::{DueCollection, OpenKeys, Records, SAMPLE_SLOTS};
@@ -120,6 +120,15 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     /// counter shards. These writes pass the memory check, so the commit cannot start another
     /// eviction.
     fn commit_eviction(&mut self, read_write_set: ReadWriteSet) {
+        // During a partition, an eviction may delete a TTL record, which would hide late elements
+        // after its deadline. Otherwise only a table's single leader does so, and all its ops
+        // already depend on the writes that it has.
+        let is_ttl_record =
+            |record| Subkey::parse(record).is_some_and(|it| it.role == RecordRole::Ttl);
+        let changes = &read_write_set.staged.changes;
+        if self.table.is_partitioned() && changes.records().any(is_ttl_record) {
+            self.depend_on_hidden_writes();
+        }
         let first = self.table.last_written() + 1;
         let noted = self.keyspace.collector.noted_bytes();
         let stored = self.records.bytes();
@@ -131,6 +140,14 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         // A range tombstone only hides the elements, and takes memory itself. So free elements at
         // once, until the table is no larger than before.
         while self.records.bytes() > stored && self.table.free_cleared() {}
+    }
+
+    /// Lets this node's next op depend on the writes that a reset or a TTL record may hide
+    /// ([`ClusterView::dependencies`]). Call this before a commit that removes such a record.
+    fn depend_on_hidden_writes(&mut self) {
+        let cluster = ClusterView::of(self.table, &self.keyspace.collector.progress);
+        let writes = cluster.dependencies().clone();
+        self.table.depend_on(&writes);
     }
 
     /// Frees some of the records that readers do not see. Returns false if there are none.
@@ -348,11 +365,10 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let Ok(losers) = collector.step(&mut transaction, &cluster, is_protected) else {
             return false;
         };
-        if transaction.written() > 0 {
-            let writes = cluster.dependencies().clone();
-            self.table.depend_on(&writes);
-        }
         self.table.note_overrun(Budget::Garbage, collector.take_freed_early());
+        if transaction.written() > 0 {
+            self.depend_on_hidden_writes();
+        }
         let done = self.commit(transaction.finish(), Order::Table);
         debug_assert!(done.is_ok(), "garbage collection needs no memory, and the node may write");
         for (record, entry) in losers {

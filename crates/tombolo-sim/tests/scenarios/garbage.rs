@@ -550,6 +550,81 @@ fn a_node_that_has_just_confirmed_old_writes_does_not_free_garbage_unnoticed() {
     among_three_sites(100_000, &story);
 }
 
+/// Plays `story` on a cache with `nodes` nodes, each in a site of its own if the table is zonal.
+/// Node 1 has written before, because a leader's first op depends on all that it has seen.
+fn in_a_cache(nodes: usize, story: &str) {
+    for (consistency, sites) in [("zonal", nodes), ("eventual", 1)] {
+        let script = format!(
+            "database consistency={consistency} evict=allkeys-lru \n sites {sites}
+             start all \n wait 60 \n link all \n wait 300
+             send 1 SET k2 a ; DEL k2 \n wait 200 \n {story} \n settle"
+        );
+        scenario(nodes, &script);
+    }
+}
+
+/// Node 1 evicts a counter of node 2, and needs memory again after `pause`. Node 0 applies these
+/// writes before the increments, and cannot request a sync.
+#[test]
+fn an_evicted_count_does_not_show_while_its_increments_arrive() {
+    for pause in [40, 120, 600] {
+        let story = format!(
+            "delay 2 0 ops 900 \n delay 2 0 messages 900 \n delay 0 1 messages 900
+             send 2 INCRBY k0 1 \n send 2 INCRBY k0 2 \n drain
+             {PRESSURE} \n read 1 EXISTS k0 = 0 \n wait {pause}
+             send 1 SET k1 aa \n drain \n read 0 GET k1 = aa \n caught-up 0
+             delay 2 0 ops 0 \n deliver 2 0 ops 1 \n read 0 EXISTS k0 = 0"
+        );
+        in_a_cache(3, &story);
+    }
+}
+
+/// The budget has room for one reset. That of `k0` would wait for node 0, which lags. That of `k3`
+/// must stay, or the next increment would bring the old total back for good.
+#[test]
+fn evicted_counts_that_wait_for_a_late_node_do_not_crowd_out_one_that_is_incremented() {
+    let script = format!(
+        "database consistency=zonal evict=allkeys-lru \n sites 4 \n garbage-budget 100
+         start all \n wait 60 \n link all \n wait 300 \n send 1 SET k2 a ; DEL k2 \n wait 200
+         delay 2 0 ops 900 \n delay 2 0 messages 900
+         delay 0 1 messages 900 \n delay 0 3 messages 900
+         send 2 INCRBY k0 1 \n drain \n pause 2  # or node 2 frees the reset itself
+         {PRESSURE} \n wait 200
+         send 3 INCRBY k3 100 \n drain \n delay 3 1 ops 45 \n send 3 INCRBY k3 1
+         send 1 SET k1 aa \n wait 40 \n send 1 SET k1 aaa \n read 1 EXISTS k3 = 0
+         wait 100 \n read 1 GET k3 = 1 \n unpause 2 \n settle"
+    );
+    scenario(4, &script);
+}
+
+/// Node 3 is down, so node 1 evicts `k0` together with its TTL record. Node 0 has lagged for long,
+/// and would show the element `m` without a TTL.
+#[test]
+fn a_node_that_loses_an_evicted_ttl_record_before_the_elements_is_catching_up() {
+    let story = format!(
+        "send 1 SADD k0 a ; PEXPIREAT k0 +2000 \n wait 200
+         delay 2 0 ops 2500 \n delay 2 0 messages 2500 \n delay 0 1 messages 2500
+         send 2 SADD k0 m \n send 2 SREM k0 m \n crash 3 \n wait 1600 \n caught-up 0
+         {PRESSURE} \n records 1 1 \n wait 400
+         delay 2 0 ops 0 \n deliver 2 0 ops 1 \n catching-up 0"
+    );
+    in_a_cache(4, &story);
+}
+
+/// Node 3 is down. Node 0 lacks only the latest write of node 2, which has nothing to do with `k0`.
+#[test]
+fn an_eviction_does_not_wait_for_the_latest_writes_of_other_nodes() {
+    for create in ["SADD k0 a ; PEXPIREAT k0 +9000", "SET k0 a"] {
+        let story = format!(
+            "send 1 {create} \n wait 200 \n crash 3 \n wait 200
+             delay 2 0 ops 100 \n delay 2 0 messages 100 \n delay 0 1 messages 100
+             send 2 SET k3 a ; DEL k3 \n drain
+             {PRESSURE} \n read 0 EXISTS k0 = 0 \n read 0 GET k1 = a \n caught-up 0"
+        );
+        in_a_cache(4, &story);
+    }
+}
+
 #[test]
 fn garbage_does_not_wait_for_late_writes_to_a_node_without_a_link() {
     let story = "crash 0 \n send 1 SET k2 a ; DEL k2 \n wait 200
