@@ -31,6 +31,7 @@
 
 use crate::encoding::{Bytes, Subkey, TtlRecord};
 use crate::error::TransactionError;
+use crate::gc::cluster_progress::ClusterProgress;
 use crate::records::{Collection, CollectionRecord, LfuCounter, Records, SAMPLE_SLOTS, SampledKey};
 use crate::timeouts::{KEYS_PER_PAUSE_MS, LFU_HALF_LIFE_MS, MIN_EVICTION_PAUSE_MS};
 use crate::transaction::change_list::ChangeKind;
@@ -393,7 +394,8 @@ impl Victim {
             replication.is_stable(entry.dot)
                 && !entry.value.is_some_and(|value| element.key().is_frozen(value))
         };
-        let is_reclaimable = (has_one_writer || replication.is_partitioned())
+        let is_reclaimable = (has_one_writer
+            || replication.is_partitioned() && !replication.is_ttl_in_transit(&self.key))
             && found.ttl_record().and_then(TtlRecord::expires).is_some_and(|at| now < at)
             && (1..=MAX_RECLAIMED_ELEMENTS).contains(&found.count())
             && found.garbage().next().is_none()
@@ -434,6 +436,14 @@ pub(crate) trait ReplicationState {
     /// Returns true if a node is down, or if the merge after a network partition is not over.
     fn is_partitioned(&self) -> bool;
 
+    /// Returns true if an op that has written the TTL record of the collection `key` may still be
+    /// on its way to a linked node.
+    ///
+    /// For example, C replaces the TTL record, and B evicts the key. A gets B's op first, and keeps
+    /// the elements because it still has the old record. C's op then removes that record, and would
+    /// leave the elements without a TTL. So B must delete the elements instead.
+    fn is_ttl_in_transit(&self, key: &[u8]) -> bool;
+
     /// Returns true if a sync may have brought only a part of the collection `key`.
     fn is_cut_by_sync(&self, key: &[u8]) -> bool;
 
@@ -442,24 +452,37 @@ pub(crate) trait ReplicationState {
     fn is_ahead_of_sync(&self, transaction: &mut Transaction<'_>, key: &[u8]) -> bool;
 }
 
-impl<S: Store> ReplicationState for Table<S> {
+/// The [`ReplicationState`] of a table, and what its garbage collector knows about the other nodes.
+pub(crate) struct TableProgress<'t, S> {
+    pub(crate) table: &'t Table<S>,
+    pub(crate) progress: &'t ClusterProgress,
+}
+
+impl<S: Store> ReplicationState for TableProgress<'_, S> {
     fn is_stable(&self, dot: Dot) -> bool {
-        dot.seq <= self.stable(dot.origin)
+        dot.seq <= self.table.stable(dot.origin)
     }
 
     fn is_partitioned(&self) -> bool {
-        self.lacks_nodes() || self.is_catching_up()
+        self.table.lacks_nodes() || self.table.is_catching_up()
+    }
+
+    fn is_ttl_in_transit(&self, key: &[u8]) -> bool {
+        // During a merge, the other side's records reach the peers by syncs, not by ops. A delete
+        // would then win over the other side's TTL updates, so it is not used.
+        !self.table.is_catching_up()
+            && !self.progress.delivery.has_delivered(self.table, &Subkey::ttl(key).to_bytes())
     }
 
     fn is_cut_by_sync(&self, key: &[u8]) -> bool {
-        self.may_be_cut_by_sync(key) && self.progress().next().is_some()
+        self.table.may_be_cut_by_sync(key) && self.table.progress().next().is_some()
     }
 
     fn is_ahead_of_sync(&self, transaction: &mut Transaction<'_>, key: &[u8]) -> bool {
         let is_ahead =
-            |element: CollectionRecord<'_>| self.may_have_overtaken_sync(element.entry().dot);
-        self.is_catching_up()
-            && self.progress().next().is_some()
+            |element: CollectionRecord<'_>| self.table.may_have_overtaken_sync(element.entry().dot);
+        self.table.is_catching_up()
+            && self.table.progress().next().is_some()
             && transaction.collection(key).is_some_and(|found| found.entries().any(is_ahead))
     }
 }

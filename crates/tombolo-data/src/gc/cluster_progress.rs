@@ -211,6 +211,14 @@ impl DeliveryProgress {
         let of_others = table.seen().iter().filter(|(origin, _)| *origin != table.me()).collect();
         self.recipients.iter().all(|node| table.is_confirmed_by(*node, &of_others))
     }
+
+    /// Returns true if the recipients have all versions of `record`, and the writes of other nodes
+    /// that these versions have replaced.
+    pub(crate) fn has_delivered<S: Store>(&self, table: &Table<S>, record: &[u8]) -> bool {
+        let mut is_settled = true;
+        table.store().entries(record, &mut |it| is_settled &= self.settled.writes.covers(it.dot));
+        is_settled || self.is_complete(table)
+    }
 }
 
 /// Tracks the nodes that may be renewing client leases on another side of a network partition. The

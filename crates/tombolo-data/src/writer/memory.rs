@@ -20,7 +20,7 @@
 
 use super::{Keyspace, Writer};
 use crate::encoding::{RecordRole, Subkey};
-use crate::eviction::{RECORD_OVERHEAD, ReplicationState, Victim};
+use crate::eviction::{RECORD_OVERHEAD, ReplicationState, TableProgress, Victim};
 use crate::gc::cluster_progress::LeaseContacts;
 use crate::gc::{ClusterView, GcProgress};
 use crate::records::{DueCollection, OpenKeys, Records, SAMPLE_SLOTS};
@@ -110,10 +110,15 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             }
         }
         let mut transaction = self.begin_maintenance();
-        let evictions = victims.iter().map(|victim| victim.evict(&mut transaction, self.table));
+        let replication = self.replication();
+        let evictions = victims.iter().map(|victim| victim.evict(&mut transaction, &replication));
         let keys = evictions.filter(|is_evicted| *is_evicted == Ok(true)).count();
         self.commit_eviction(transaction.finish());
         self.keyspace.evicted += keys as u64;
+    }
+
+    fn replication(&self) -> TableProgress<'_, S> {
+        TableProgress { table: self.table, progress: &self.keyspace.collector.progress }
     }
 
     /// Commits a transaction that evicts. Such a transaction only deletes records and resets
@@ -126,7 +131,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         let is_ttl_record =
             |record| Subkey::parse(record).is_some_and(|it| it.role == RecordRole::Ttl);
         let changes = &read_write_set.staged.changes;
-        if self.table.is_partitioned() && changes.records().any(is_ttl_record) {
+        if self.replication().is_partitioned() && changes.records().any(is_ttl_record) {
             self.depend_on_hidden_writes();
         }
         let first = self.table.last_written() + 1;
@@ -208,9 +213,10 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
             // Evicting in other tables helps against the node's limit, but not against this table's
             // own.
             let neighbours = (self.memory().excess(bytes) == 0).then_some(self.neighbours);
-            let evictor = &mut self.keyspace.evictor;
+            let Keyspace { evictor, collector, .. } = &mut *self.keyspace;
+            let replication = TableProgress { table: self.table, progress: &collector.progress };
             let step =
-                evictor.evict(&mut transaction, self.table, neighbours, missing, is_protected);
+                evictor.evict(&mut transaction, &replication, neighbours, missing, is_protected);
             let step = step.unwrap_or_default();
             self.commit_eviction(transaction.finish());
             freed += used_bytes.saturating_sub(self.used_bytes());

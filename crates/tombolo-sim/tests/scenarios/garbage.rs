@@ -611,6 +611,21 @@ fn a_node_that_loses_an_evicted_ttl_record_before_the_elements_is_catching_up() 
     in_a_cache(4, &story);
 }
 
+/// Node 3 is down, so node 2 writes the TTL record again with its element. Node 1 evicts `k0`, and
+/// deletes that new record. Node 0 still has the old record, so it would keep an `a` that had
+/// only expired early. When node 2's op then replaces the old record, `a` would have no TTL.
+#[test]
+fn an_eviction_deletes_the_elements_while_their_ttl_record_is_in_transit() {
+    let story = format!(
+        "send 1 SADD k0 a ; PEXPIREAT k0 +700 \n wait 200 \n crash 3 \n wait 200
+         delay 2 0 ops 2500 \n delay 2 0 messages 2500 \n delay 0 1 messages 2500
+         send 2 SADD k0 m \n send 2 SREM k0 m \n wait 100
+         {PRESSURE} \n read 1 EXISTS k0 = 0 \n wait 400
+         delay 2 0 ops 0 \n deliver 2 0 ops 9 \n read 0 EXISTS k0 = 0"
+    );
+    in_a_cache(4, &story);
+}
+
 /// Node 3 is down. Node 0 lacks only the latest write of node 2, which has nothing to do with `k0`.
 #[test]
 fn an_eviction_does_not_wait_for_the_latest_writes_of_other_nodes() {
