@@ -9,8 +9,10 @@ use crate::fault::FAULTS;
 use crate::run::{ScheduleResult, run_filtered};
 use crate::violation::{Invariant, InvariantFilter};
 use crate::world::Counts;
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
+use std::panic::PanicHookInfo;
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -121,7 +123,7 @@ fn sweep(arguments: &Arguments) -> ExitCode {
     let stop = AtomicBool::new(false);
     let found: Mutex<Totals> = Mutex::default();
     // A panic of the core is reported below as a violation. The default hook would print it, too.
-    std::panic::set_hook(Box::new(|_| ()));
+    std::panic::set_hook(Box::new(report_abort));
     std::thread::scope(|scope| {
         for _ in 0..arguments.threads {
             scope.spawn(|| {
@@ -130,6 +132,7 @@ fn sweep(arguments: &Arguments) -> ExitCode {
                     if seed >= end {
                         break;
                     }
+                    CURRENT_SEED.set(seed);
                     let result = run_filtered(seed, arguments.steps, false, arguments.filter);
                     let mut found = found.lock().expect("no holder panics");
                     found.note(&result);
@@ -176,11 +179,29 @@ impl Totals {
     fn note(&mut self, result: &ScheduleResult) {
         self.counts.add(&result.counts);
         if let Some(failure) = &result.failure {
-            // A long run may be ended before its report. `cargo xtask mutants` parses this line.
             let invariant = failure.violation.invariant;
-            println!("seed {} fails: {invariant:?}: {invariant}", result.seed);
+            print_failure(result.seed, invariant);
             self.broken.entry(invariant).or_default().insert(result.seed);
         }
+    }
+}
+
+thread_local! {
+    /// The seed that this thread is playing.
+    static CURRENT_SEED: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Prints a failure at once, because a long run may be ended before its report. `cargo xtask
+/// mutants` parses this line.
+fn print_failure(seed: u64, invariant: Invariant) {
+    println!("seed {seed} fails: {invariant:?}: {invariant}");
+}
+
+/// Names the seed if a panic is about to abort the process, so that no report will follow. That
+/// happens if a destructor, such as the rollback of a transaction, panics during another panic.
+fn report_abort(panic: &PanicHookInfo<'_>) {
+    if panic.payload_as_str().is_some_and(|text| text.starts_with("panic in a destructor")) {
+        print_failure(CURRENT_SEED.get(), Invariant::NoPanic);
     }
 }
 
