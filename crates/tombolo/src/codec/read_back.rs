@@ -457,9 +457,14 @@ impl<'de, V: DeserializeOwned> Visitor<'de> for CompactVisitor<V> {
     }
 
     fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Compact<V>, E> {
+        // postcard's errors are only names such as `Pop`, which would tell the user nothing.
+        let other_type = |_| {
+            let name = std::any::type_name::<V>();
+            E::custom(format_args!("the compact value was written with another type than {name}"))
+        };
         // Bytes that are left over belong to another type. `postcard::from_bytes` would ignore
         // them.
-        match postcard::take_from_bytes(bytes).map_err(E::custom)? {
+        match postcard::take_from_bytes(bytes).map_err(other_type)? {
             (value, []) => Ok(Compact(value)),
             (_, rest) => Err(E::custom(format_args!("{} bytes are left over", rest.len()))),
         }
