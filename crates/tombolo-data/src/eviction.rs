@@ -383,10 +383,6 @@ impl Victim {
             (None, Some(found)) => found,
             _ => return Ok(false),
         };
-        // If several nodes write, another node's new element may be in transit. This function
-        // deletes the TTL record, so that element would never expire. With several writers, an
-        // early expiry is therefore used only during a partition.
-        let has_one_writer = rules.is_ordered && !rules.is_zonal;
         // If the key comes back, it must come back with all its elements. So every node must have
         // every element.
         let can_return = |element: CollectionRecord<'_>| {
@@ -394,8 +390,7 @@ impl Victim {
             replication.is_stable(entry.dot)
                 && !entry.value.is_some_and(|value| element.key().is_frozen(value))
         };
-        let is_reclaimable = (has_one_writer
-            || replication.is_partitioned() && !replication.is_ttl_in_transit(&self.key))
+        let is_reclaimable = may_delete_ttl_record(&self.key, transaction, replication)
             && found.ttl_record().and_then(TtlRecord::expires).is_some_and(|at| now < at)
             && (1..=MAX_RECLAIMED_ELEMENTS).contains(&found.count())
             && found.garbage().next().is_none()
@@ -468,8 +463,9 @@ impl<S: Store> ReplicationState for TableProgress<'_, S> {
     }
 
     fn is_ttl_in_transit(&self, key: &[u8]) -> bool {
-        // During a merge, the other side's records reach the peers by syncs, not by ops. A delete
-        // would then win over the other side's TTL updates, so it is not used.
+        // During a merge, nearly every TTL record of the other side counts as in transit. Deletes
+        // would then log out the sessions that the other side keeps alive, which is worse than
+        // elements without a TTL. So a table that is catching up keeps expiring keys early.
         !self.table.is_catching_up()
             && !self.progress.delivery.has_delivered(self.table, &Subkey::ttl(key).to_bytes())
     }
@@ -487,6 +483,20 @@ impl<S: Store> ReplicationState for TableProgress<'_, S> {
     }
 }
 
+/// Returns true if an early expiry may delete the TTL record of the collection `key`.
+///
+/// If several nodes write, another node's new element may be in transit, and would never expire
+/// without that record. So with several writers, an early expiry is used only during a partition.
+fn may_delete_ttl_record(
+    key: &[u8],
+    transaction: &Transaction<'_>,
+    replication: &dyn ReplicationState,
+) -> bool {
+    let rules = transaction.start.rules;
+    let has_one_writer = rules.is_ordered && !rules.is_zonal;
+    has_one_writer || replication.is_partitioned() && !replication.is_ttl_in_transit(key)
+}
+
 /// During a partition, removes from `chosen` the collections with a TTL that could only be evicted
 /// by a delete. A delete is final, even if the other side has extended the TTL. Other collections
 /// with a TTL are evicted by an early expiry, which the other side can undo.
@@ -501,15 +511,18 @@ fn postpone_final_evictions(
     transaction: &Transaction<'_>,
     replication: &dyn ReplicationState,
 ) {
-    let is_partly_stable = |found: Arc<dyn Collection>| {
+    let needs_delete = |key: &[u8], found: &dyn Collection| {
         let is_stable = |element: CollectionRecord<'_>| replication.is_stable(element.entry().dot);
         found.count() <= MAX_RECLAIMED_ELEMENTS
             && found.entries().any(is_stable)
-            && !found.entries().all(is_stable)
+            && !(found.entries().all(is_stable)
+                && may_delete_ttl_record(key, transaction, replication))
     };
     let is_final = |Candidate { table, victim, .. }: &mut Candidate| {
         let found = || transaction.records.collection(&victim.key, transaction.start.now);
-        table.is_none() && victim.expires && found().is_some_and(is_partly_stable)
+        table.is_none()
+            && victim.expires
+            && found().is_some_and(|it| needs_delete(&victim.key, &*it))
     };
     let mut postponed: Vec<_> = chosen.extract_if(.., is_final).collect();
     if 3 * chosen.len() < postponed.len() {

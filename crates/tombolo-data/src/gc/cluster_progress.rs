@@ -213,7 +213,8 @@ impl DeliveryProgress {
     }
 
     /// Returns true if the recipients have all versions of `record`, and the writes of other nodes
-    /// that these versions have replaced.
+    /// that came before them. For example, if B has replaced a version of C, the recipients
+    /// have C's op too. The result can stay false for a few seconds after that is the case.
     pub(crate) fn has_delivered<S: Store>(&self, table: &Table<S>, record: &[u8]) -> bool {
         let mut is_settled = true;
         table.store().entries(record, &mut |it| is_settled &= self.settled.writes.covers(it.dot));

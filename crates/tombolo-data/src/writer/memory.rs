@@ -125,9 +125,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
     /// counter shards. These writes pass the memory check, so the commit cannot start another
     /// eviction.
     fn commit_eviction(&mut self, read_write_set: ReadWriteSet) {
-        // During a partition, an eviction may delete a TTL record, which would hide late elements
-        // after its deadline. Otherwise only a table's single leader does so, and all its ops
-        // already depend on the writes that it has.
+        // During a partition, an eviction may delete a TTL record. Without that record, a peer
+        // would show elements that arrive late, even after the deadline. Outside a partition, only
+        // a table's single leader deletes it, whose ops already depend on all writes that it has.
         let is_ttl_record =
             |record| Subkey::parse(record).is_some_and(|it| it.role == RecordRole::Ttl);
         let changes = &read_write_set.staged.changes;
