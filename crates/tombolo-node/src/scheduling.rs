@@ -77,10 +77,11 @@ pub(crate) async fn yield_cpu() {
     tokio::task::yield_now().await;
 }
 
-/// The time for which a task that frees memory may run before it yields.
+/// The time for which a background task, such as garbage collection or a sync, may run before it
+/// yields.
 ///
-/// Busy clients create garbage, and their tasks also keep the collecting task waiting for its
-/// thread. With slices of a fixed length, the collection would fall behind. So if the task had to
+/// Busy clients create work for such a task, and also keep it waiting for its thread. With slices
+/// of a fixed length, the task would fall behind, and a heal might never end. So if the task had to
 /// wait 3 ms after it yielded, its next slice lasts 3 ms. A slice lasts at least `min_length`, and
 /// at most [`MAX_TIME_SLICE`].
 pub(crate) struct TimeSlice {

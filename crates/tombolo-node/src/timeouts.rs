@@ -296,8 +296,8 @@ pub(crate) const MULTI_TABLE_LOCK_TIMEOUT: Duration = Duration::from_millis(5);
 /// transaction on another.
 pub(crate) const EVICTION_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Time for which the sync task works before it yields. Yielding after each step would cost more
-/// than the step itself on a small table.
+/// Minimum time for which the sync task works before it yields. Yielding after each step would cost
+/// more than the step itself on a small table.
 pub(crate) const SYNC_TIME_SLICE: Duration = Duration::from_micros(100);
 
 /// Minimum time for which the compaction of the heap works before it yields.

@@ -36,13 +36,14 @@
 use super::Engine;
 use crate::clock::{millis, monotonic};
 use crate::memory::{Account, Memory};
-use crate::scheduling::yield_cpu;
+use crate::scheduling::TimeSlice;
 use crate::table::RawTable;
 use crate::transport::link::{Link, ReadingEnd};
 use crate::transport::security::{Forged, MAX_CLEAR, Opener};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::task::JoinError;
 use tokio::time::Instant;
@@ -105,6 +106,7 @@ async fn read_data(
     let mut reassembly = Reassembly::new(Arc::clone(engine.tables.memory()));
     // The time at which the oldest incomplete packet began to arrive, or was last reported as slow.
     let mut arriving = None;
+    let mut turn = TimeSlice::new(Duration::ZERO);
     loop {
         // Process before reading, because the first bytes may have arrived with the handshake.
         if link.is_closing() {
@@ -134,9 +136,9 @@ async fn read_data(
             Err(error) => return error,
         }
         // Tokio makes this task yield now and then by itself. But the chunks of a sync take so long
-        // to apply that the task also yields after each read that contained one.
+        // to apply that the task also yields after a read that contained one.
         if link.pieces_in() != pieces {
-            yield_cpu().await;
+            turn.yield_if_over().await;
         }
         match input.read(link).await {
             Ok(true) => {}

@@ -14,7 +14,7 @@ use super::failure_detection::{self, LinkMonitor};
 use super::{DialRequests, Engine, connections};
 use crate::clock::{monotonic, wall};
 use crate::registry::{IdleTables, MemoryMonitor};
-use crate::scheduling::yield_cpu;
+use crate::scheduling::TimeSlice;
 use crate::timeouts::{
     CONFLICT_FUNCTION_POLL_INTERVAL, GC_INTERVAL, JOINING_MEMORY_POLL_INTERVAL,
     MEMORY_POLL_INTERVAL, NAME_REFUSAL_EXPIRY, STALENESS_PING_INTERVAL, SYNC_TIME_SLICE,
@@ -154,14 +154,12 @@ async fn run_syncs(engine: Arc<Engine>) {
             () = engine.machine.has_syncs() => {}
             () = engine.mesh().sync_capacity_noted() => {}
         }
-        let mut turn = Instant::now();
+        let mut turn = TimeSlice::new(SYNC_TIME_SLICE);
         while advance_syncs(&engine) {
             match engine.links.pause_of_syncs() {
                 Some(wait) => tokio::time::sleep(wait).await,
-                None if turn.elapsed() < SYNC_TIME_SLICE => continue,
-                None => yield_cpu().await,
+                None => turn.yield_if_over().await,
             }
-            turn = Instant::now();
         }
     }
 }
