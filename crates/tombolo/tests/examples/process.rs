@@ -10,9 +10,11 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns the command for an example that `cargo test` has built beside this test.
 pub fn command(example: &str) -> Command {
     let test = std::env::current_exe().unwrap();
-    let folder = test.parent().and_then(|deps| deps.parent()).unwrap().join("examples");
-    let binary = folder.join(format!("{example}{}", std::env::consts::EXE_SUFFIX));
-    assert!(binary.exists(), "build {}: cargo build -p tombolo --examples", binary.display());
+    let name = format!("{example}{}", std::env::consts::EXE_SUFFIX);
+    // Cargo puts a test some folders below `target/debug`, and does not promise how many.
+    let mut candidates = test.ancestors().map(|folder| folder.join("examples").join(&name));
+    let binary = candidates.find(|path| path.is_file());
+    let binary = binary.expect("build the examples first: cargo build -p tombolo --examples");
     Command::new(binary)
 }
 
