@@ -213,8 +213,11 @@ impl DeliveryProgress {
     }
 
     /// Returns true if the recipients have all versions of `record`, and the writes of other nodes
-    /// that came before them. For example, if B has replaced a version of C, the recipients
-    /// have C's op too. The result can stay false for a few seconds after that is the case.
+    /// that came before these versions. For example, if this node has overwritten a version that
+    /// node C wrote, the recipients must have C's op too.
+    ///
+    /// Checkpoints advance only in rounds of garbage collection. So this may still return false
+    /// for some seconds after the last recipient has got these writes.
     pub(crate) fn has_delivered<S: Store>(&self, table: &Table<S>, record: &[u8]) -> bool {
         let mut is_settled = true;
         table.store().entries(record, &mut |it| is_settled &= self.settled.writes.covers(it.dot));
