@@ -424,3 +424,10 @@ fn an_eviction_ends_a_ttl_update_that_it_has_seen_as_a_repetition() {
 fn a_leaf_with_a_few_rows_takes_no_more_memory_than_its_estimate() {
     passes(24_146_508);
 }
+
+/// Only one node has the last increment of a crashed process, beyond a gap. The restarted process
+/// leads, and must not free the reset of that counter shard.
+#[test]
+fn a_reset_outlasts_an_increment_that_no_report_names() {
+    passes(24_507_192);
+}

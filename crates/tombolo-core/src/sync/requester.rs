@@ -151,6 +151,10 @@ pub struct Syncs {
     /// each response that is still arriving or has broken off, under the number (session) of its
     /// sync.
     partial_keys: BTreeMap<u64, PartialKeys>,
+    /// The *unsynced* nodes, which may have writes of an ended process that their reports do not
+    /// name. Each maps to `last_session` at the time when it became unsynced. A merge with a higher
+    /// session number brings those writes, and removes the node from this map when it completes.
+    unsynced: BTreeMap<Incarnation, u64>,
     last_session: u64,
     damage: DamagedOrigins,
     overriding: Overriding,
@@ -355,6 +359,25 @@ impl Syncs {
     /// Returns true if no sync is running, and none is due in order to restore reclaimed records.
     pub fn is_idle(&self) -> bool {
         self.open.is_empty() && self.offers.is_empty()
+    }
+
+    /// Records that the other nodes of the cluster have changed from `before` to `after`. A new
+    /// node is *unsynced* until a merge with it completes. If a node was removed, all nodes are,
+    /// because any of them may have the last writes of the removed node.
+    pub fn on_nodes_changed(
+        &mut self,
+        before: &BTreeSet<Incarnation>,
+        after: &BTreeSet<Incarnation>,
+    ) {
+        let has_lost_node = !before.is_subset(after);
+        let unsynced = after.iter().filter(|node| has_lost_node || !before.contains(node));
+        self.unsynced.retain(|node, _| after.contains(node));
+        self.unsynced.extend(unsynced.map(|node| (*node, self.last_session)));
+    }
+
+    /// Returns the unsynced nodes: see [`Syncs::on_nodes_changed`].
+    pub fn unsynced_nodes(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.unsynced.keys().copied()
     }
 
     /// Returns true if a response, running or broken off, may have brought only a part of the
@@ -749,6 +772,9 @@ impl Syncs {
                     sink_merge.merge_rest(content, Some((seen, end)));
                     merge::claim(content, peers, seen, end);
                     sink_merge.restore_grants(content, (seen, end), usize::MAX);
+                }
+                if self.unsynced.get(&peer).is_some_and(|since| *since < open.session) {
+                    self.unsynced.remove(&peer);
                 }
                 self.partial_keys.remove(&open.session);
                 if content.replica().is_consistent() && self.open.is_empty() {

@@ -532,6 +532,7 @@ impl<S: Store> Table<S> {
         if others != *self.nodes() {
             self.content.replica_mut().reclaimed_mut().note_possibly_shared();
             self.save_last_reports(&others);
+            self.syncs.on_nodes_changed(self.stability.nodes(), &others);
             self.stability.set_nodes(others);
         }
     }
@@ -895,6 +896,31 @@ impl<S: Store> Table<S> {
     /// running or due.
     pub fn may_restore(&self) -> bool {
         !self.syncs.is_idle() && !self.reclaimed().is_empty()
+    }
+
+    /// Returns the *unsynced* nodes, which may have writes of an ended process that this node lacks
+    /// and cannot learn of by reports (rule "Expired collections").
+    ///
+    /// For example, process A crashes, and only node B has its last write, A.9. B may lack A.8, so
+    /// that its reports never name A.9. Or B may be cut off before its next report. Once A has left
+    /// the membership, writes that are concurrent with A.9 become stable without it.
+    ///
+    /// So all nodes become unsynced when a process leaves the membership, and a new node begins as
+    /// unsynced. A node stays so until a merge that was requested from it after that is complete.
+    pub fn unsynced_nodes(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.syncs.unsynced_nodes()
+    }
+
+    /// Schedules a sync with each linked node that is [unsynced](Table::unsynced_nodes), unless a
+    /// sync with that node is running. Call this regularly while garbage waits for those nodes. A
+    /// table without garbage needs no such syncs.
+    pub fn sync_with_unsynced_nodes(&mut self) {
+        let is_due =
+            |node: &Incarnation| self.is_attached(*node) && self.sync_activity(*node).is_none();
+        for node in self.unsynced_nodes().filter(is_due).collect::<Vec<_>>() {
+            self.syncs.on_offer(node);
+            self.content.replica_mut().mark_dirty();
+        }
     }
 
     /// Begins the response to a request of `peer`: copies `seen` and the live dots in one step, and

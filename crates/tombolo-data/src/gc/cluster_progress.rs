@@ -159,6 +159,18 @@ pub(crate) struct ClusterProgress {
     pub(crate) delivery: DeliveryProgress,
 }
 
+impl ClusterProgress {
+    /// Returns true if a node may have writes of an ended process that `table` lacks, and a sync
+    /// with that node may yet bring them ([`Table::unsynced_nodes`]).
+    ///
+    /// A present node without a link does not count. Its reports arrive through a third node, and
+    /// that may go on for ever, so waiting for a sync with it would keep all garbage.
+    pub(crate) fn awaits_sync<S: Store>(&self, table: &Table<S>) -> bool {
+        let is_absent = |node| self.absence.as_ref().is_some_and(|it| !it.present.contains(&node));
+        table.unsynced_nodes().any(|node| table.is_attached(node) || is_absent(node))
+    }
+}
+
 /// The nodes that are absent: down, cut off, or lagging. There is an `Absence` only while at least
 /// one node is absent.
 #[derive(Clone)]
@@ -210,6 +222,11 @@ impl DeliveryProgress {
     pub(crate) fn is_complete<S: Store>(&self, table: &Table<S>) -> bool {
         let of_others = table.seen().iter().filter(|(origin, _)| *origin != table.me()).collect();
         self.recipients.iter().all(|node| table.is_confirmed_by(*node, &of_others))
+    }
+
+    /// Does the same as [`ClusterProgress::awaits_sync`], but only for the linked recipients.
+    pub(crate) fn awaits_sync<S: Store>(&self, table: &Table<S>) -> bool {
+        table.unsynced_nodes().any(|it| table.is_attached(it) && self.recipients.contains(&it))
     }
 
     /// Returns true if the recipients have all versions of `record`, and the writes of other nodes

@@ -375,11 +375,12 @@ pub(crate) struct ClusterView<'k> {
     /// that nothing needs to wait for them.
     pub(crate) delivered: Option<Checkpoint>,
     pub(crate) has_remote_peers: bool,
-    /// True if a running sync is bringing versions that this node lacks. No TTL record should be
-    /// freed meanwhile, even a stable one, because the sync may bring an old element that the
-    /// record must hide. Stability does not rule that out: a peer that has A.9 but not A.8 does not
-    /// report A.9.
-    is_receiving: bool,
+    /// True if another node may have writes of an ended process that this node lacks
+    /// ([`Table::unsynced_nodes`]). Even a stable reset or TTL record may have to hide such a
+    /// write.
+    awaits_sync: bool,
+    /// True if such a node is linked and applies this node's ops, so that the wait is short.
+    awaits_recipient_sync: bool,
     /// Covers the TTL records whose collections can get no more elements from other nodes: none is
     /// still in transit as an op, and no sync will restore one that this node has reclaimed.
     final_ttl_records: VersionVector,
@@ -417,7 +418,8 @@ impl<'k> ClusterView<'k> {
             confirmed: progress.confirmed.clone(),
             delivered: (!delivery.is_complete(table)).then(|| delivery.settled.clone()),
             has_remote_peers: table.has_remote_peers(),
-            is_receiving: table.progress().any(|(_, sync)| sync.expected > 0),
+            awaits_sync: progress.awaits_sync(table),
+            awaits_recipient_sync: delivery.awaits_sync(table),
             final_ttl_records,
             is_under_pressure: false,
             store: table.store(),
@@ -790,7 +792,6 @@ impl KeyVisit<'_, '_, '_> {
         let name = record.to_bytes();
         let is_stable = cluster.is_stable(&name);
         let is_obsolete = is_consistent
-            && !cluster.is_receiving
             && self.has_waited_enough(&name, bytes.is_some())
             && cluster.stable.includes(&since);
         // Decide whether an unreachable node needs this TTL record. If every node has the record
@@ -872,9 +873,14 @@ impl KeyVisit<'_, '_, '_> {
     /// node C that the record hides. Those writes would be visible when they arrive on B. So if
     /// there is memory to keep the record (`fits`), it also waits until all concurrent writes have
     /// reached every node, which is called [settled](ClusterProgress::settled).
+    ///
+    /// Neither says anything about the writes of a process that has ended. So the record also waits
+    /// until this node has fetched those writes from all other nodes.
     fn has_waited_enough(&self, record: &[u8], fits: bool) -> bool {
         let cluster = self.cluster;
-        cluster.is_stable(record) && (!fits || cluster.covers(&cluster.settled, record))
+        !cluster.awaits_sync
+            && cluster.is_stable(record)
+            && (!fits || cluster.covers(&cluster.settled, record))
     }
 
     /// Returns true if the counter shard `subkey` has a reset that must be kept even if memory is
@@ -884,19 +890,22 @@ impl KeyVisit<'_, '_, '_> {
     ///
     /// - An increment that the reset cancels may not have reached every node that applies this
     ///   node's ops (every [recipient](cluster_progress::DeliveryProgress)).
-    /// - The shard's writer is reachable, and may have made a further increment before it got the
-    ///   reset.
+    /// - The shard's writer may have made a further increment before it got the reset. That
+    ///   increment may be on its way from the writer, or, if the writer has ended, from a
+    ///   recipient.
     ///
-    /// Both waits end within a bounded number of rounds. A reset that an eviction has written waits
-    /// only while `racing_bytes` is small, because keeping it takes memory, and so causes further
-    /// evictions. The first case may use half of [`TableLimits::waiting_bytes`]. The second case
-    /// has all of `waiting_bytes` on top of that, so that the first case cannot crowd it out: an
-    /// old total that returns with a further increment stays for good, while a cancelled increment
-    /// shows only until the shard's last increment arrives.
+    /// Both waits end within a bounded number of rounds, or with one sync. A reset that an eviction
+    /// has written waits only while `racing_bytes` is small, because keeping it takes memory, and
+    /// so causes further evictions. The first case may use half of [`TableLimits::waiting_bytes`].
+    /// The second case has all of `waiting_bytes` on top of that, so that the first case cannot
+    /// crowd it out: an old total that returns with a further increment stays for good, while a
+    /// cancelled increment shows only until the shard's last increment arrives.
     fn is_racing(&self, subkey: Subkey<'_>) -> bool {
         let cluster = self.cluster;
         let is_only_writer = self.transaction.start.rules.is_ordered && !cluster.has_remote_peers;
-        if !subkey.role.is_shard() || is_only_writer && cluster.delivered.is_none() {
+        let is_quiet =
+            is_only_writer && cluster.delivered.is_none() && !cluster.awaits_recipient_sync;
+        if !subkey.role.is_shard() || is_quiet {
             return false;
         }
         let record = subkey.to_bytes();
@@ -906,10 +915,11 @@ impl KeyVisit<'_, '_, '_> {
         let is_undelivered =
             cluster.delivered.as_ref().is_some_and(|it| !cluster.covers(&it.writes, &record));
         let may_be_extended = || {
-            !is_only_writer
-                && !cluster.is_stable(&record)
-                && !cluster.covers(&cluster.confirmed, &record)
-                && !is_written_elsewhere(subkey, cluster)
+            cluster.awaits_recipient_sync
+                || !is_only_writer
+                    && !cluster.is_stable(&record)
+                    && !cluster.covers(&cluster.confirmed, &record)
+                    && !is_written_elsewhere(subkey, cluster)
         };
         let may_wait = |budget| !is_evicted || self.racing_bytes <= budget;
         let delivery_budget = cluster.limits.waiting_bytes / 2;

@@ -733,3 +733,57 @@ fn the_leader_frees_no_ttl_record_while_a_sync_brings_an_element_that_it_hides()
          read 0 EXISTS k0 = 0",
     );
 }
+
+/// Node 1 increments the counter `k0` during a partition, while node 0 deletes the counter. Node 1
+/// crashes while it sends the increment to node 2, which then has it beyond a gap. So no report
+/// names the increment, and the leader, node 0, has only the reset.
+fn with_an_increment_beyond_a_gap(story: &str) {
+    let script = format!(
+        "separate-pieces \n database consistency=eventual
+         start all \n wait 60 \n link all \n wait 60
+         send 0 SET k1 a \n propose 1 INCRBY k0 100 \n wait 60
+         cut 1 0 \n cut 1 2 \n unlink 1 0 \n unlink 1 2 \n down 1 0 \n down 1 2 \n wait 60
+         propose 1 INCRBY k0 1
+         send 0 DEL k0 \n wait 60
+         heal 1 2 \n link 1 2 \n sync-until 2 1 begun
+         delay 1 2 pieces 100 \n wait 40      # node 0 syncs with node 2 too early
+         delay 1 2 pieces 0 \n sync-until 2 1 ended
+         crash 1 \n wait 60
+         read 0 EXISTS k0 = 0 \n read 2 GET k0 = 1
+         {story}
+         read 2 GET k0 = 1
+         settle
+         read 0 GET k0 = 1"
+    );
+    scenario(3, &script);
+}
+
+#[test]
+fn a_reset_waits_for_an_increment_that_another_node_has_beyond_a_gap() {
+    with_an_increment_beyond_a_gap("forget 0 1 \n wait 600");
+}
+
+#[test]
+fn memory_pressure_keeps_a_reset_while_a_peer_may_have_an_increment_beyond_a_gap() {
+    with_an_increment_beyond_a_gap(
+        "delay 2 0 pieces 200 \n forget 0 1 \n wait 40
+         low-memory 0 \n send 0 SET k1 aa \n wait 600",
+    );
+}
+
+/// Node 2 has reported the reset, and is cut off before it can report the increment.
+#[test]
+fn a_reset_waits_for_an_absent_node_that_may_have_the_last_increment_of_an_ended_process() {
+    scenario(
+        3,
+        "database consistency=zonal \n sites 3
+         start all \n wait 60 \n link all \n wait 300
+         send 0 SET k1 a \n send 1 INCRBY k0 100 \n wait 60
+         cut 0 1 \n delay 2 1 ops 900 \n delay 2 1 messages 900
+         send 0 DEL k0 \n wait 40
+         cut 0 2 \n send 1 INCRBY k0 1 \n drain \n read 2 GET k0 = 1
+         crash 1 \n unlink 0 2 \n wait 100 \n forget 0 1 \n wait 600
+         settle
+         read 0 GET k0 = 1 \n read 2 GET k0 = 1",
+    );
+}
