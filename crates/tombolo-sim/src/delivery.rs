@@ -272,9 +272,6 @@ impl World {
         if self.procs[process].node.nodes().awaited().len() < awaited {
             self.fault(Fault::NodeForgotten, &[self.procs[process].node_index]);
         }
-        if let Some(reading) = self.procs[process].node.tables().before_planned.take() {
-            self.observe_reading(process, reading);
-        }
         for sent in self.procs[process].node.tables().take_done() {
             self.fault(Fault::WriteDuringTick, &[self.procs[process].node_index]);
             self.send_ops(process, sent, Cause::Client, None);

@@ -152,9 +152,10 @@ pub struct SimTables {
     /// the number of steps to wait.
     planned: RefCell<VecDeque<(usize, PlannedWrite)>>,
     done: RefCell<Vec<SentPacket>>,
-    /// The table just before the last of those writes, if it had leases. A write may free memory by
-    /// freeing a lease that an earlier step of the same tick has stored.
-    pub(crate) before_planned: Cell<Option<TableReading>>,
+    /// The states of a table with leases just before each write of the present step. A write may
+    /// free memory by freeing a lease that a sync has stored earlier in the same step, so that no
+    /// reading between two steps has the lease.
+    pub(crate) before_writes: RefCell<Vec<TableReading>>,
 }
 
 impl SimTables {
@@ -172,7 +173,7 @@ impl SimTables {
             limit: Cell::default(),
             planned: RefCell::default(),
             done: RefCell::default(),
-            before_planned: Cell::default(),
+            before_writes: RefCell::default(),
         }
     }
 
@@ -194,6 +195,9 @@ impl SimTables {
         let HostedTable { table, keyspace, reader } = tables.get_mut(&id)?;
         let now = self.wall.get();
         table.set_wall(now);
+        if table.has_leases() {
+            self.before_writes.borrow_mut().push(TableReading::of(table));
+        }
         let encoder = tombolo_wire::OpsEncoder::new(id);
         let leader_had = table.leads().then(|| table.seen());
         let mut outbox =
@@ -284,8 +288,6 @@ impl SimTables {
         if *steps > 0 {
             *steps -= 1;
         } else if wanted.table == id {
-            let reading = self.with_table(id, |t| t.has_leases().then(|| TableReading::of(t)));
-            self.before_planned.set(reading.flatten());
             let done = self.write(id, |writer| wanted.put(writer));
             self.done.borrow_mut().extend(done.into_iter().flat_map(|((), sent)| sent));
             planned.pop_front();

@@ -431,3 +431,15 @@ fn a_leaf_with_a_few_rows_takes_no_more_memory_than_its_estimate() {
 fn a_reset_outlasts_an_increment_that_no_report_names() {
     passes(24_507_192);
 }
+
+/// A sync brings a lease that has timed out, and a write frees the lease in the same step.
+#[test]
+fn a_write_may_free_a_lease_in_the_step_in_which_a_sync_has_brought_it() {
+    passes(24_709_418);
+}
+
+/// The node is over its limit even without a range tombstone that the sync removes at its end.
+#[test]
+fn a_node_over_its_limit_may_use_the_memory_of_a_dropped_range_tombstone() {
+    passes(24_712_004);
+}

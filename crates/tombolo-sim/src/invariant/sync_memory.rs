@@ -50,8 +50,8 @@ pub(crate) fn after(
     let Some((before, now)) = before.zip(world.procs[process].node.tables().memory()) else {
         return Ok(());
     };
-    let ceiling = now.limit + now.limit / 10 + dropped_range_tombstones(world, process, sender);
-    let allowed = ceiling.max(before.used + now.limit / 128) + ESTIMATE_SLACK;
+    let ceiling = (now.limit + now.limit / 10).max(before.used + now.limit / 128);
+    let allowed = ceiling + dropped_range_tombstones(world, process, sender) + ESTIMATE_SLACK;
     let resets = world.procs[process].added_by_evictions - before.added_by_evictions;
     if now.used <= allowed + resets || received(world, process) <= before.received {
         return Ok(());

@@ -179,6 +179,11 @@ impl World {
         let table = self.lease_table();
         let alive = self.alive();
         let mut has_changed = false;
+        for process in 0..self.procs.len() {
+            for reading in self.procs[process].node.tables().before_writes.take() {
+                self.observe_reading(process, reading);
+            }
+        }
         for process in alive.iter().copied() {
             let me = &self.procs[process];
             let state = me.with_table(table, |t| (t.store().changes, t.last_timestamp().millis()));
@@ -205,7 +210,7 @@ impl World {
     }
 
     /// Adds a state that `process` had in the middle of the present step.
-    pub(crate) fn observe_reading(&mut self, process: usize, reading: TableReading) {
+    fn observe_reading(&mut self, process: usize, reading: TableReading) {
         let me = &self.procs[process];
         let timestamp = me.with_table(self.lease_table(), |t| t.last_timestamp().millis());
         let time = me.node.tables().wall().max(timestamp.unwrap_or_default());
