@@ -443,3 +443,10 @@ fn a_write_may_free_a_lease_in_the_step_in_which_a_sync_has_brought_it() {
 fn a_node_over_its_limit_may_use_the_memory_of_a_dropped_range_tombstone() {
     passes(24_712_004);
 }
+
+/// A node frees a lease, gets one of its records back, and frees that record without the grant. It
+/// then takes the grant of another lease for a late one, and reclaims it on arrival.
+#[test]
+fn a_record_of_a_forgotten_lease_makes_older_grants_count_as_late() {
+    passes(24_722_662);
+}

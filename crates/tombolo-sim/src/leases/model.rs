@@ -21,7 +21,9 @@ pub(crate) struct LeaseModel {
     /// The entries that a process has removed while it was allowed to reclaim them: those of a
     /// lease without its grant, and the hidden records of an owner in `down_under_pressure`.
     freed: BTreeSet<Dot>,
-    /// The processes that have freed a record of a lease before they first had its grant.
+    /// The processes that have freed a record of a lease whose grant they did not know. Either the
+    /// grant had never arrived, or the process had freed the entire lease, and so forgotten it,
+    /// before the record arrived.
     freed_without_grant: BTreeSet<usize>,
     /// Each process, with the owners that it has believed to be down during memory pressure.
     down_under_pressure: BTreeSet<(usize, Incarnation)>,
@@ -233,14 +235,14 @@ impl World {
             if !stored.has_grant {
                 let removed = copy.stored.records.difference(&stored.records);
                 lease.removed.extend(removed.clone());
+                if (!copy.had_grant || copy.was_emptied) && removed.clone().next().is_some() {
+                    self.leases.freed_without_grant.insert(process);
+                }
                 if copy.had_grant {
                     copy.freed_before_grant.clear();
                 } else {
                     copy.freed_before_grant.extend(removed);
                 }
-            }
-            if !copy.freed_before_grant.is_empty() {
-                self.leases.freed_without_grant.insert(process);
             }
             copy.was_emptied |= copy.had_grant && stored.is_empty();
             copy.was_emptied &= !stored.has_grant;
