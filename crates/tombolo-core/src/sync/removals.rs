@@ -42,7 +42,7 @@ use crate::causality::{Dot, DotSet, Dots, VersionVector};
 use crate::entry::EntryRef;
 use crate::message::{ChunkKey, OpRef, SyncEnd};
 use crate::replica::{Reclaimer, Replica};
-use crate::store::{Store, WalkCursor};
+use crate::store::{PageChoice, Store, StoredPage, WalkCursor};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::ops::ControlFlow;
@@ -212,7 +212,13 @@ impl Removals {
         replica: &Replica<S>,
     ) -> Vec<DeadVersion> {
         let mut walked: Vec<DeadVersion> = Vec::new();
-        self.next = replica.store().walk(from, &mut |key, entry| {
+        // Most pages have no dead version, and reading only their dots is much cheaper.
+        let offer =
+            &mut |page: &dyn StoredPage| match page.all_dots(&mut |it| !it.is_in(&self.dead)) {
+                true => PageChoice::Skip,
+                false => PageChoice::VisitRecords,
+            };
+        self.next = replica.store().walk_pages(from, offer, &mut |key, entry| {
             if entry.dot.is_in(&self.dead) {
                 walked.push(DeadVersion::of(key, &entry));
             }
