@@ -8,7 +8,8 @@
 //! - the two begin to replicate the table, for example on a new link;
 //! - the peer's ops have a gap;
 //! - the peer's reports have been ahead for `sync_interval`;
-//! - the peer offers to restore reclaimed records; or
+//! - the peer offers to restore reclaimed records;
+//! - garbage waits for the last writes of an ended process, which the peer may have; or
 //! - both have seen the same writes, but their *fingerprints*, which are checksums of their live
 //!   values, have differed for five times `sync_interval`.
 //!
@@ -99,7 +100,7 @@ use crate::liveness::Liveness;
 use crate::membership::{MembershipList, NodeEntry};
 use crate::message::{Chunk, JoinState, Message, SyncBody};
 use crate::store::Store;
-use crate::sync::{FinishStep, MemoryUse, ResponseStep, SyncGoal};
+use crate::sync::{FinishStep, MemoryCheck, MemoryDemand, MemoryUse, ResponseStep, SyncGoal};
 use crate::table::Table;
 use crate::time::Millis;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -674,27 +675,12 @@ impl Replication {
         (from, table, session): (Incarnation, TableId, u64),
         chunk: &Chunk,
     ) {
-        self.admit_without_estimate(cx, (from, table, session), chunk);
-        let admission = self[table].admission(from);
-        let is_checked = self.has_content(cx, table) && admission != Some(Admission::Forced);
-        let memory = is_checked.then(|| cx.catalog.host().memory()).flatten();
-        // If this merge was already measured and allowed to go ahead, ignore the memory that the
-        // merges of other tables have reserved. That decision has taken their reservations into
-        // account.
-        let available = memory.and_then(|memory| match admission {
-            Some(_) => Some(memory),
-            None => self.memory_for(cx, table),
-        });
-        let (expected, exclusive) = cx.catalog.with(table, |it| {
-            let check =
-                |available| it.check_memory((from, session), chunk, available, admission.is_some());
-            let expected = available.map_or(0, check);
-            (expected, it.on_chunk(from, session, chunk, now))
-        });
+        let expected = self.check_memory(cx, (from, table, session), chunk);
+        let exclusive = cx.catalog.with(table, |it| it.on_chunk(from, session, chunk, now));
         self.reserve(from, table, expected);
         cx.effects.override_writes(table, exclusive);
         release_ops(cx, table);
-        if let Some(Admission::Evicting(table)) = admission
+        if let Some(Admission::Evicting(table)) = self[table].admission(from)
             && cx.catalog.host().memory().is_some_and(MemoryUse::is_under_pressure)
         {
             // Evict twice as much as has arrived, so that the used memory falls again.
@@ -703,25 +689,35 @@ impl Replication {
         }
     }
 
-    /// Lets a merge that does not fit into memory evict keys at once, from `chunk` on. This is done
-    /// only if the peer can have deleted or overwritten hardly any of this node's records.
+    /// Checks the memory for `chunk` before it is merged. Returns the bytes that the merge is
+    /// expected to add after that chunk.
     ///
-    /// Normally the node would first read the entire response just to measure it, remove the
-    /// records that are dead on the peer, and request the response again. Here that would transfer
-    /// the response twice, and free almost nothing. The shortcut applies only to an open table that
-    /// can evict.
-    fn admit_without_estimate(
+    /// A merge that does not fit normally becomes a size estimate. But an open table with an
+    /// eviction policy evicts keys at once, if the peer can have deleted or overwritten hardly any
+    /// of this node's records.
+    fn check_memory(
         &mut self,
         cx: &Context<impl TableHost>,
         (from, table, session): (Incarnation, TableId, u64),
         chunk: &Chunk,
-    ) {
-        let may_evict = self[table].admission(from).is_none()
-            && cx.catalog[table].writable
-            && cx.catalog.host().evictable(table) > 0;
-        let Some(memory) = may_evict.then(|| self.memory_for(cx, table)).flatten() else { return };
-        if cx.catalog.with(table, |it| it.skip_estimate((from, session), chunk, memory)) {
-            self.of(table).admitted.insert(from, Admission::Evicting(table));
+    ) -> u64 {
+        let may_evict = || cx.catalog[table].writable && cx.catalog.host().evictable(table) > 0;
+        let (mode, memory) = match self[table].admission(from) {
+            _ if !self.has_content(cx, table) => return 0,
+            Some(Admission::Forced) => return 0,
+            // Ignore the memory that the merges of other tables have reserved. The decision to
+            // admit this merge has taken their reservations into account.
+            Some(_) => (MemoryCheck::Admitted, cx.catalog.host().memory()),
+            None if may_evict() => (MemoryCheck::MayEvict, self.memory_for(cx, table)),
+            None => (MemoryCheck::EntireResponse, self.memory_for(cx, table)),
+        };
+        let Some(memory) = memory else { return 0 };
+        match cx.catalog.with(table, |it| it.check_memory((from, session), chunk, memory, mode)) {
+            MemoryDemand::Bytes(expected) => expected,
+            MemoryDemand::Eviction => {
+                self.of(table).admitted.insert(from, Admission::Evicting(table));
+                self.check_memory(cx, (from, table, session), chunk)
+            }
         }
     }
 

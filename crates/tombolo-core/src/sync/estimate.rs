@@ -81,6 +81,34 @@ impl MemoryUse {
     }
 }
 
+/// How the memory of a merge is checked before each chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum MemoryCheck {
+    /// The rest of the response must fit.
+    EntireResponse,
+    /// The same, but the table has an eviction policy, so the check may return
+    /// [`MemoryDemand::Eviction`].
+    MayEvict,
+    /// The node has already allowed this merge, so only the chunk must fit.
+    Admitted,
+}
+
+/// What a merge needs after its next chunk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum MemoryDemand {
+    /// The merge is expected to add this many bytes.
+    Bytes(u64),
+    /// The merge does not fit, and removing the dead records first would free hardly anything. A
+    /// size estimate would then only transfer the response twice. So the node must allow the merge
+    /// to evict keys, and check the same chunk again.
+    Eviction,
+}
+
+impl MemoryDemand {
+    /// The demand of a sync that merges nothing, or has just become a size estimate.
+    pub(crate) const NONE: MemoryDemand = MemoryDemand::Bytes(0);
+}
+
 /// A running estimate of how much a merge makes the table grow, from the chunks that were measured.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Growth {

@@ -54,6 +54,7 @@ mod requester;
 mod responder;
 
 pub use blocked_merge::{ExclusiveWrite, Preview};
+pub(crate) use estimate::{MemoryCheck, MemoryDemand};
 pub use estimate::{MemoryNeed, MemoryUse};
 pub use merge::SyncReport;
 pub use removals::MAX_SMALL_KEY_ENTRIES;

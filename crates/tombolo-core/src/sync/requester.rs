@@ -17,7 +17,7 @@
 //! records that this node may have reclaimed. `sync/mod.rs` defines the other terms.
 
 use super::blocked_merge::{ExclusiveWrite, Overriding, Preview, PreviewSink};
-use super::estimate::{self, MemoryNeed, MemoryUse, SizeEstimate};
+use super::estimate::{self, MemoryCheck, MemoryDemand, MemoryNeed, MemoryUse, SizeEstimate};
 use super::merge::{self, DamagedOrigins, MergeSink, SyncReport};
 use super::removals::{DeadVersion, Removals};
 use crate::causality::{Dot, Dots, VersionVector, digest_part};
@@ -141,8 +141,8 @@ pub enum FinishStep {
 #[derive(Default)]
 pub struct Syncs {
     open: BTreeMap<Incarnation, OpenSync>,
-    /// The peers with a pending offer: they may still have records that this node has reclaimed, so
-    /// a sync with them is due. Requesting that sync removes the peer from this set.
+    /// The peers with a pending offer: they may have records that their reports do not reveal, so a
+    /// sync with them is due. Requesting that sync removes the peer from this set.
     offers: BTreeSet<Incarnation>,
     /// The peers whose last response contained an element that this node had reclaimed, and did not
     /// take back, for example because its collection still counts as expired here.
@@ -495,71 +495,39 @@ impl Syncs {
 
     /// Checks that the merge with `peer` fits into `memory`. If `chunk` or the rest of the response
     /// does not fit, the sync stops merging, and only measures how much memory the response needs.
-    ///
-    /// `is_admitted` is true if such a measurement has already allowed this merge. Then only the
-    /// chunk must fit.
-    ///
-    /// Returns the bytes that the merge is expected to add after `chunk`, or 0 if there is no
-    /// merge.
-    pub fn check_memory<S: Store>(
-        &mut self,
-        content: &TableContent<S>,
-        (peer, session): (Incarnation, u64),
-        chunk: &Chunk,
-        memory: MemoryUse,
-        is_admitted: bool,
-    ) -> u64 {
-        let open = self.open.get_mut(&peer).filter(|open| open.session == session);
-        let Some(OpenSync { sink, progress, seen: Some(seen), .. }) = open else { return 0 };
-        let Sink::Merge(sink_merge) = sink else { return 0 };
-        let later = progress.expected.saturating_sub(progress.received + chunk.entries());
-        let replica = content.replica();
-        let known = (&*seen, &sink_merge.reclaimed);
-        if chunk.entries() > 0
-            && !sink_merge.growth.allows(replica, (chunk, later), known, memory, is_admitted)
-        {
-            *sink = Sink::Estimate(sink_merge.estimate(replica));
-            return 0;
-        }
-        sink_merge.growth.expected(later)
-    }
-
-    /// Returns true if the merge with `peer` does not fit into `memory`, and removing the dead
-    /// records first would free hardly anything. Measuring the response would then only transfer it
-    /// twice. So a table with an eviction policy goes on merging, and evicts keys.
-    ///
-    /// Before it returns true, this allows readers to see part of a transaction (the table is
-    /// *catching up*), so that the merge spends no memory on buffering chunks.
-    pub fn skip_estimate<S: Store>(
+    /// `mode` may allow it to go on instead.
+    pub(crate) fn check_memory<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
         (peer, session): (Incarnation, u64),
         chunk: &Chunk,
         memory: MemoryUse,
-    ) -> bool {
-        let open = self.open.get(&peer).filter(|open| open.session == session);
-        let Some(OpenSync { sink: Sink::Merge(sink_merge), progress, seen: Some(seen), .. }) = open
-        else {
-            return false;
+        mode: MemoryCheck,
+    ) -> MemoryDemand {
+        let open = self.open.get_mut(&peer).filter(|open| open.session == session);
+        let Some(OpenSync { sink, progress, seen: Some(seen), .. }) = open else {
+            return MemoryDemand::NONE;
         };
+        let Sink::Merge(sink_merge) = sink else { return MemoryDemand::NONE };
         let later = progress.expected.saturating_sub(progress.received + chunk.entries());
         let replica = content.replica();
-        // Work on a copy: `allows` adds the chunk to the running estimate, and only `check_memory`
-        // should do that to the original.
+        let known = (&*seen, &sink_merge.reclaimed);
+        let is_admitted = mode == MemoryCheck::Admitted;
         let mut growth = sink_merge.growth;
-        let skips = chunk.entries() > 0
-            && !growth.allows(
-                replica,
-                (chunk, later),
-                (seen, &sink_merge.reclaimed),
-                memory,
-                false,
-            )
-            && estimate::has_little_to_prune(replica, seen, memory);
-        if skips {
-            content.replica_mut().raise_high_water_mark(sink_merge.high_water_mark().iter());
+        if chunk.entries() == 0
+            || growth.allows(replica, (chunk, later), known, memory, is_admitted)
+        {
+            sink_merge.growth = growth;
+            return MemoryDemand::Bytes(growth.expected(later));
         }
-        skips
+        if mode == MemoryCheck::MayEvict && estimate::has_little_to_prune(replica, seen, memory) {
+            // Allow readers to see part of a transaction, so that the merge spends no memory on
+            // buffering chunks.
+            content.replica_mut().raise_high_water_mark(sink_merge.high_water_mark().iter());
+            return MemoryDemand::Eviction;
+        }
+        *sink = Sink::Estimate(sink_merge.estimate(replica));
+        MemoryDemand::NONE
     }
 
     /// After the response of `peer` was measured, makes the next calls of [`Syncs::finish_step`]

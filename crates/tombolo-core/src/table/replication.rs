@@ -43,8 +43,8 @@ use crate::request::{ExecutedRequest, RequestRef};
 use crate::roster::Roster;
 use crate::store::{BatchKind, Store};
 use crate::sync::{
-    ExclusiveWrite, FinishStep, MemoryUse, ResponseStep, SyncGoal, SyncProgress, SyncReport,
-    SyncStage,
+    ExclusiveWrite, FinishStep, MemoryCheck, MemoryDemand, MemoryUse, ResponseStep, SyncGoal,
+    SyncProgress, SyncReport, SyncStage,
 };
 use crate::time::Millis;
 use alloc::boxed::Box;
@@ -787,32 +787,15 @@ impl<S: Store> Table<S> {
 
     /// Checks that the merge with `peer` fits into `memory`. If `chunk` or the rest of the response
     /// does not fit, the sync stops merging, and only measures how much memory the response needs.
-    ///
-    /// `is_admitted` is true if such a measurement has already allowed this merge. Then only the
-    /// chunk must fit.
-    ///
-    /// Returns the bytes that the merge is expected to add after `chunk`, or 0 if there is no
-    /// merge.
-    pub fn check_memory(
+    /// `mode` may allow it to go on instead.
+    pub(crate) fn check_memory(
         &mut self,
         (peer, session): (Incarnation, u64),
         chunk: &Chunk,
         memory: MemoryUse,
-        is_admitted: bool,
-    ) -> u64 {
-        self.syncs.check_memory(&self.content, (peer, session), chunk, memory, is_admitted)
-    }
-
-    /// Returns true if the merge with `peer` does not fit into `memory`, and removing the dead
-    /// records first would free hardly anything. The merge then goes on without measuring the
-    /// response, and must evict keys. So call this only for a table with an eviction policy.
-    pub(crate) fn skip_estimate(
-        &mut self,
-        (peer, session): (Incarnation, u64),
-        chunk: &Chunk,
-        memory: MemoryUse,
-    ) -> bool {
-        self.syncs.skip_estimate(&mut self.content, (peer, session), chunk, memory)
+        mode: MemoryCheck,
+    ) -> MemoryDemand {
+        self.syncs.check_memory(&mut self.content, (peer, session), chunk, memory, mode)
     }
 
     /// Frees memory for a merge. After [`FinishStep::Estimated`], this makes the next calls of
