@@ -21,10 +21,10 @@ pub(crate) struct LeaseModel {
     /// The entries that a process has removed while it was allowed to reclaim them: those of a
     /// lease without its grant, and the hidden records of an owner in `down_under_pressure`.
     freed: BTreeSet<Dot>,
-    /// The processes that have freed a record of a lease whose grant they did not know. Either the
-    /// grant had never arrived, or the process had freed the entire lease, and so forgotten it,
-    /// before the record arrived.
-    freed_without_grant: BTreeSet<usize>,
+    /// For each process, the records that it has freed without knowing the grant of their lease.
+    /// Either the grant had never arrived, or the process had freed the entire lease, and so
+    /// forgotten it, before the record arrived.
+    freed_without_grant: BTreeMap<usize, BTreeSet<Dot>>,
     /// Each process, with the owners that it has believed to be down during memory pressure.
     down_under_pressure: BTreeSet<(usize, Incarnation)>,
     /// For each process, the values that it stored when they were last read, with their owners.
@@ -235,8 +235,9 @@ impl World {
             if !stored.has_grant {
                 let removed = copy.stored.records.difference(&stored.records);
                 lease.removed.extend(removed.clone());
-                if (!copy.had_grant || copy.was_emptied) && removed.clone().next().is_some() {
-                    self.leases.freed_without_grant.insert(process);
+                if !copy.had_grant || copy.was_emptied {
+                    let freed = self.leases.freed_without_grant.entry(process).or_default();
+                    freed.extend(removed.clone());
                 }
                 if copy.had_grant {
                     copy.freed_before_grant.clear();
@@ -256,20 +257,21 @@ impl World {
     }
 
     /// Adds to `freed` the grants that `process` has reclaimed in the step in which they arrived,
-    /// so that no reading has them. It may do that only after it has freed a record without its
-    /// grant (rule "Client leases").
+    /// so that no reading has them. It may do that only if it has freed a record without its grant,
+    /// and that record is at least as new as the reclaimed grant (rule "Client leases").
     fn note_late_grants(&mut self, process: usize) {
-        if !self.leases.freed_without_grant.contains(&process) {
-            return;
-        }
         let table = self.lease_table();
+        let written =
+            |dot: &Dot| Some(self.oracle.logs.get(&table)?.find(*dot)?.timestamp.millis());
+        let freed = self.leases.freed_without_grant.get(&process);
+        let Some(latest) = freed.into_iter().flatten().filter_map(written).max() else { return };
         let me = &self.procs[process];
         let is_reclaimed =
             |dot: &Dot| me.with_table(table, |t| t.reclaimed().contains(*dot)) == Some(true);
         let model = &mut self.leases;
         let had_grant = |it: &LeaseHistory| it.copies.get(&process).is_some_and(|it| it.had_grant);
         let grants = model.leases.values().filter(|it| !had_grant(it)).filter_map(|it| it.grant);
-        model.freed.extend(grants.filter(is_reclaimed));
+        model.freed.extend(grants.filter(|it| written(it) <= Some(latest)).filter(is_reclaimed));
     }
 
     /// Finds the values that have disappeared from `process` since the last call, and adds those
