@@ -14,7 +14,8 @@
 //! Invariant: only the last step of a merge changes `seen`, so a sync can be abandoned at any time.
 //!
 //! An *offer* is a peer's hint that this node should request a sync, because the peer still has
-//! records that this node may have reclaimed. `sync/mod.rs` defines the other terms.
+//! records that this node may have reclaimed. Garbage collection schedules its
+//! [resyncs](crate::Table::nodes_to_resync) as offers too. `sync/mod.rs` defines the other terms.
 
 use super::blocked_merge::{ExclusiveWrite, Overriding, Preview, PreviewSink};
 use super::estimate::{self, MemoryCheck, MemoryDemand, MemoryNeed, MemoryUse, SizeEstimate};
@@ -151,10 +152,10 @@ pub struct Syncs {
     /// each response that is still arriving or has broken off, under the number (session) of its
     /// sync.
     partial_keys: BTreeMap<u64, PartialKeys>,
-    /// The *unsynced* nodes, which may have writes of an ended process that their reports do not
-    /// name. Each maps to `last_session` at the time when it became unsynced. A merge with a higher
-    /// session number brings those writes, and removes the node from this map when it completes.
-    unsynced: BTreeMap<Incarnation, u64>,
+    /// The nodes with which a [resync](crate::Table::nodes_to_resync) is due. Each maps to the
+    /// value of `last_session` when the resync became due. Only a merge with a higher session number
+    /// counts as that resync.
+    resyncs: BTreeMap<Incarnation, u64>,
     last_session: u64,
     damage: DamagedOrigins,
     overriding: Overriding,
@@ -332,14 +333,13 @@ impl Syncs {
         (self.last_session, SyncBody::Request(request))
     }
 
-    /// Records that `peer` has *offered* a sync: it may have records that this node has reclaimed
-    /// and should restore. A new sync is due, even if a sync is open (rule "Expired collections").
+    /// Records an *offer*: `peer` may have records that this node lacks, although its reports do
+    /// not show that. A new sync is due, even if a sync is open (rule "Expired collections").
     pub fn on_offer(&mut self, peer: Incarnation) {
         self.offers.insert(peer);
     }
 
-    /// Forgets that a sync with `peer` is due in order to restore reclaimed records. This undoes
-    /// [`Syncs::on_offer`].
+    /// Forgets the offer of `peer`. This undoes [`Syncs::on_offer`].
     pub fn decline_offer(&mut self, peer: Incarnation) {
         self.offers.remove(&peer);
     }
@@ -350,34 +350,30 @@ impl Syncs {
         self.refused.contains(&peer)
     }
 
-    /// Returns true if a sync with `peer` is due in order to restore reclaimed records, and was not
-    /// requested yet.
+    /// Returns true if a sync with `peer` is due for an offer, and was not requested yet.
     pub fn has_offer(&self, peer: Incarnation) -> bool {
         self.offers.contains(&peer)
     }
 
-    /// Returns true if no sync is running, and none is due in order to restore reclaimed records.
+    /// Returns true if no sync is running, and none is due for an offer.
     pub fn is_idle(&self) -> bool {
         self.open.is_empty() && self.offers.is_empty()
     }
 
-    /// Records that the other nodes of the cluster have changed from `before` to `after`. A new
-    /// node is *unsynced* until a merge with it completes. If a node was removed, all nodes are,
-    /// because any of them may have the last writes of the removed node.
-    pub fn on_nodes_changed(
-        &mut self,
-        before: &BTreeSet<Incarnation>,
-        after: &BTreeSet<Incarnation>,
-    ) {
-        let has_lost_node = !before.is_subset(after);
-        let unsynced = after.iter().filter(|node| has_lost_node || !before.contains(node));
-        self.unsynced.retain(|node, _| after.contains(node));
-        self.unsynced.extend(unsynced.map(|node| (*node, self.last_session)));
+    /// Makes a [resync](crate::Table::nodes_to_resync) with each of `nodes` due. A sync that is
+    /// running already does not count.
+    pub fn require_resyncs(&mut self, nodes: impl Iterator<Item = Incarnation>) {
+        self.resyncs.extend(nodes.map(|node| (node, self.last_session)));
     }
 
-    /// Returns the unsynced nodes: see [`Syncs::on_nodes_changed`].
-    pub fn unsynced_nodes(&self) -> impl Iterator<Item = Incarnation> + '_ {
-        self.unsynced.keys().copied()
+    /// Forgets the resyncs with all processes that are not among `nodes`.
+    pub fn retain_resyncs(&mut self, nodes: &BTreeSet<Incarnation>) {
+        self.resyncs.retain(|node, _| nodes.contains(node));
+    }
+
+    /// Returns the nodes with which a [resync](crate::Table::nodes_to_resync) is due.
+    pub fn nodes_to_resync(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.resyncs.keys().copied()
     }
 
     /// Returns true if a response, running or broken off, may have brought only a part of the
@@ -495,7 +491,9 @@ impl Syncs {
 
     /// Checks that the merge with `peer` fits into `memory`. If `chunk` or the rest of the response
     /// does not fit, the sync stops merging, and only measures how much memory the response needs.
-    /// `mode` may allow it to go on instead.
+    ///
+    /// With [`MemoryCheck::MayEvict`], the result may be [`MemoryDemand::Eviction`] instead, and the
+    /// sync stays a merge. Otherwise returns the bytes that the merge will add after `chunk`.
     pub(crate) fn check_memory<S: Store>(
         &mut self,
         content: &mut TableContent<S>,
@@ -741,8 +739,8 @@ impl Syncs {
                     merge::claim(content, peers, seen, end);
                     sink_merge.restore_grants(content, (seen, end), usize::MAX);
                 }
-                if self.unsynced.get(&peer).is_some_and(|since| *since < open.session) {
-                    self.unsynced.remove(&peer);
+                if self.resyncs.get(&peer).is_some_and(|since| *since < open.session) {
+                    self.resyncs.remove(&peer);
                 }
                 self.partial_keys.remove(&open.session);
                 if content.replica().is_consistent() && self.open.is_empty() {

@@ -435,6 +435,10 @@ impl<S: Store> Table<S> {
     /// arrived stay: `seen` never shrinks, so a report remains true.
     pub fn detach(&mut self, peer: Incarnation) {
         self.content.replica_mut().reclaimed_mut().note_possibly_shared();
+        // A leaving peer may have sent its last writes to other nodes after it left the membership.
+        if self.is_attached(peer) && !self.nodes().contains(&peer) {
+            self.syncs.require_resyncs(self.stability.nodes().iter().copied());
+        }
         self.peers.detach(peer);
         self.forget_closed_gap();
         self.waiting_ops.forget(peer);
@@ -532,7 +536,11 @@ impl<S: Store> Table<S> {
         if others != *self.nodes() {
             self.content.replica_mut().reclaimed_mut().note_possibly_shared();
             self.save_last_reports(&others);
-            self.syncs.on_nodes_changed(self.stability.nodes(), &others);
+            let before = self.stability.nodes();
+            let has_lost_node = !before.is_subset(&others);
+            let due = others.iter().copied().filter(|it| has_lost_node || !before.contains(it));
+            self.syncs.require_resyncs(due);
+            self.syncs.retain_resyncs(&others);
             self.stability.set_nodes(others);
         }
     }
@@ -787,7 +795,9 @@ impl<S: Store> Table<S> {
 
     /// Checks that the merge with `peer` fits into `memory`. If `chunk` or the rest of the response
     /// does not fit, the sync stops merging, and only measures how much memory the response needs.
-    /// `mode` may allow it to go on instead.
+    ///
+    /// With [`MemoryCheck::MayEvict`], the result may be [`MemoryDemand::Eviction`] instead, and the
+    /// sync stays a merge. Otherwise returns the bytes that the merge will add after `chunk`.
     pub(crate) fn check_memory(
         &mut self,
         (peer, session): (Incarnation, u64),
@@ -863,7 +873,8 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Returns true if a sync with `peer` is due in order to restore reclaimed records.
+    /// Returns true if a sync with `peer` is due, in order to restore reclaimed records or as a
+    /// [resync](Table::nodes_to_resync).
     pub(crate) fn has_offer(&self, peer: Incarnation) -> bool {
         self.syncs.has_offer(peer)
     }
@@ -881,26 +892,34 @@ impl<S: Store> Table<S> {
         !self.syncs.is_idle() && !self.reclaimed().is_empty()
     }
 
-    /// Returns the *unsynced* nodes, which may have writes of an ended process that this node lacks
-    /// and cannot learn of by reports (rule "Expired collections").
+    /// Returns the nodes with which a *resync* is due: a sync that fetches the last writes of ended
+    /// processes, which reports may not name (rule "Expired collections").
     ///
     /// For example, process A crashes, and only node B has its last write, A.9. B may lack A.8, so
     /// that its reports never name A.9. Or B may be cut off before its next report. Once A has left
-    /// the membership, writes that are concurrent with A.9 become stable without it.
+    /// the membership, writes that are concurrent with A.9 become stable without A.9.
     ///
-    /// So all nodes become unsynced when a process leaves the membership, and a new node begins as
-    /// unsynced. A node stays so until a merge that was requested from it after that is complete.
-    pub fn unsynced_nodes(&self) -> impl Iterator<Item = Incarnation> + '_ {
-        self.syncs.unsynced_nodes()
+    /// So a resync with every node becomes due when a process leaves the membership, and again when
+    /// a [leaving peer](Table::has_leaving_peer) closes its link. A resync with a new node is due
+    /// from the start. Any complete merge that was requested later counts as the resync.
+    pub fn nodes_to_resync(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.syncs.nodes_to_resync()
     }
 
-    /// Schedules a sync with each linked node that is [unsynced](Table::unsynced_nodes), unless a
-    /// sync with that node is running. Call this regularly while garbage waits for those nodes. A
-    /// table without garbage needs no such syncs.
-    pub fn sync_with_unsynced_nodes(&mut self) {
-        let is_due =
+    /// Returns true if a linked peer is not in the membership. That is normally a node which is
+    /// shutting down. Stability no longer waits for that peer, but its last writes may still be on
+    /// their way.
+    pub fn has_leaving_peer(&self) -> bool {
+        self.peers.iter().any(|(peer, _)| !self.nodes().contains(&peer))
+    }
+
+    /// Schedules the [resyncs](Table::nodes_to_resync) that are due with linked nodes, except where
+    /// a sync is running. Call this regularly while the table has garbage. A table without garbage
+    /// needs no resyncs.
+    pub fn schedule_resyncs(&mut self) {
+        let is_ready =
             |node: &Incarnation| self.is_attached(*node) && self.sync_activity(*node).is_none();
-        for node in self.unsynced_nodes().filter(is_due).collect::<Vec<_>>() {
+        for node in self.nodes_to_resync().filter(is_ready).collect::<Vec<_>>() {
             self.syncs.on_offer(node);
             self.content.replica_mut().mark_dirty();
         }

@@ -18,7 +18,7 @@
 //!
 //! The result is a [`ClusterProgress`]. [`LeaseContacts`] derives similar facts for client leases.
 
-use crate::timeouts::{ABSENT_AFTER_ROUNDS, MAX_LAG_ROUNDS};
+use crate::timeouts::{ABSENT_AFTER_ROUNDS, INDIRECT_AFTER_ROUNDS, MAX_LAG_ROUNDS};
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{ForgottenNode, Incarnation, Millis, Store, Table, VersionVector};
 
@@ -54,11 +54,19 @@ impl Contacts {
         let mut present = BTreeSet::from([table.me()]);
         let mut confirmed = table.seen();
         let mut last_contact = None;
+        let mut indirect = BTreeSet::new();
         for node in table.nodes().iter().copied() {
             let first = || Contact { awaited: table.seen(), time: now, ..Contact::default() };
             let contact = self.nodes.entry(node).or_insert_with(first);
             contact.update(table, node, now);
-            if contact.has_confirmed && now.since(contact.time) < ABSENT_AFTER_ROUNDS * round_ms {
+            let is_present =
+                contact.has_confirmed && now.since(contact.time) < ABSENT_AFTER_ROUNDS * round_ms;
+            let is_unlinked = is_present && !table.is_attached(node);
+            contact.unlinked_rounds = if is_unlinked { contact.unlinked_rounds + 1 } else { 0 };
+            if contact.unlinked_rounds > INDIRECT_AFTER_ROUNDS {
+                indirect.insert(node);
+            }
+            if is_present {
                 present.insert(node);
                 let shared =
                     |(origin, seq): (_, u64)| (origin, seq.min(contact.confirmed.seq_of(origin)));
@@ -77,7 +85,7 @@ impl Contacts {
             self.settled = std::mem::replace(&mut self.settling, (stable, table.seen())).0;
         }
         let delivery = self.delivery(table, now, round_ms);
-        ClusterProgress { absence, confirmed, settled: self.settled.clone(), delivery }
+        ClusterProgress { absence, confirmed, settled: self.settled.clone(), delivery, indirect }
     }
 
     /// Finds the *recipients*: the nodes that are still applying this node's ops, even if they lag.
@@ -121,6 +129,8 @@ struct Contact {
     has_confirmed: bool,
     /// True if the node's link has been up in every round since `time`.
     has_stayed_linked: bool,
+    /// The number of consecutive rounds in which the node was present, but had no link.
+    unlinked_rounds: u64,
 }
 
 impl Contact {
@@ -157,17 +167,22 @@ pub(crate) struct ClusterProgress {
     /// before it got them. So no concurrent write can still arrive anywhere.
     pub(crate) settled: VersionVector,
     pub(crate) delivery: DeliveryProgress,
+    /// The nodes that keep up with this node's writes through a third node, without a link.
+    indirect: BTreeSet<Incarnation>,
 }
 
 impl ClusterProgress {
-    /// Returns true if a node may have writes of an ended process that `table` lacks, and a sync
-    /// with that node may yet bring them ([`Table::unsynced_nodes`]).
+    /// Returns true if `table` may still get the last writes of a process that has left the
+    /// membership: from that process itself, or by a [resync](Table::nodes_to_resync) with another
+    /// node.
     ///
-    /// A present node without a link does not count. Its reports arrive through a third node, and
-    /// that may go on for ever, so waiting for a sync with it would keep all garbage.
-    pub(crate) fn awaits_sync<S: Store>(&self, table: &Table<S>) -> bool {
-        let is_absent = |node| self.absence.as_ref().is_some_and(|it| !it.present.contains(&node));
-        table.unsynced_nodes().any(|node| table.is_attached(node) || is_absent(node))
+    /// A node that is reachable only through a third node does not count. No resync with it is
+    /// possible, and that may last for ever, so waiting for the resync would keep all garbage.
+    pub(crate) fn awaits_last_writes<S: Store>(&self, table: &Table<S>) -> bool {
+        table.has_leaving_peer()
+            || table
+                .nodes_to_resync()
+                .any(|it| table.is_attached(it) || !self.indirect.contains(&it))
     }
 }
 
@@ -224,9 +239,11 @@ impl DeliveryProgress {
         self.recipients.iter().all(|node| table.is_confirmed_by(*node, &of_others))
     }
 
-    /// Does the same as [`ClusterProgress::awaits_sync`], but only for the linked recipients.
-    pub(crate) fn awaits_sync<S: Store>(&self, table: &Table<S>) -> bool {
-        table.unsynced_nodes().any(|it| table.is_attached(it) && self.recipients.contains(&it))
+    /// Does the same as [`ClusterProgress::awaits_last_writes`], but considers only resyncs with
+    /// linked recipients.
+    pub(crate) fn awaits_last_writes<S: Store>(&self, table: &Table<S>) -> bool {
+        let is_recipient = |node| table.is_attached(node) && self.recipients.contains(&node);
+        table.has_leaving_peer() || table.nodes_to_resync().any(is_recipient)
     }
 
     /// Returns true if the recipients have all versions of `record`, and the writes of other nodes

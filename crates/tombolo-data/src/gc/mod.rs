@@ -375,12 +375,13 @@ pub(crate) struct ClusterView<'k> {
     /// that nothing needs to wait for them.
     pub(crate) delivered: Option<Checkpoint>,
     pub(crate) has_remote_peers: bool,
-    /// True if another node may have writes of an ended process that this node lacks
-    /// ([`Table::unsynced_nodes`]). Even a stable reset or TTL record may have to hide such a
-    /// write.
-    awaits_sync: bool,
-    /// True if such a node is linked and applies this node's ops, so that the wait is short.
-    awaits_recipient_sync: bool,
+    /// True if this node may still get the last writes of a process that has left the membership
+    /// ([`ClusterProgress::awaits_last_writes`]). Even a stable reset or TTL record may have to hide
+    /// such a write.
+    awaits_last_writes: bool,
+    /// True if those writes may come from a linked node that applies this node's ops, so that the
+    /// wait is normally short.
+    awaits_linked_last_writes: bool,
     /// Covers the TTL records whose collections can get no more elements from other nodes: none is
     /// still in transit as an op, and no sync will restore one that this node has reclaimed.
     final_ttl_records: VersionVector,
@@ -418,8 +419,8 @@ impl<'k> ClusterView<'k> {
             confirmed: progress.confirmed.clone(),
             delivered: (!delivery.is_complete(table)).then(|| delivery.settled.clone()),
             has_remote_peers: table.has_remote_peers(),
-            awaits_sync: progress.awaits_sync(table),
-            awaits_recipient_sync: delivery.awaits_sync(table),
+            awaits_last_writes: progress.awaits_last_writes(table),
+            awaits_linked_last_writes: delivery.awaits_last_writes(table),
             final_ttl_records,
             is_under_pressure: false,
             store: table.store(),
@@ -671,9 +672,10 @@ impl WaitingKeys {
         if cluster.is_under_pressure {
             return None;
         }
-        // If all nodes keep up, garbage becomes stable soon. So the rate of writes bounds its
-        // memory, and no limit is needed. One exception: if A crashes and A.8 is lost, A.9 never
-        // becomes stable. But A has ended, and adds no more such writes.
+        // If all nodes keep up, garbage becomes stable soon, and the resyncs after a restart take
+        // at most a scan of the table each. So the rate of writes bounds its memory, and no limit
+        // is needed. One exception: if A crashes and A.8 is lost, A.9 never becomes stable. But A
+        // has ended, and adds no more such writes.
         if cluster.absence.is_none() {
             return Some(0);
         }
@@ -874,11 +876,11 @@ impl KeyVisit<'_, '_, '_> {
     /// there is memory to keep the record (`fits`), it also waits until all concurrent writes have
     /// reached every node, which is called [settled](ClusterProgress::settled).
     ///
-    /// Neither says anything about the writes of a process that has ended. So the record also waits
-    /// until this node has fetched those writes from all other nodes.
+    /// A record can be stable and settled although another node has a concurrent write of a process
+    /// that has left the membership. So the record also waits until this node has such writes.
     fn has_waited_enough(&self, record: &[u8], fits: bool) -> bool {
         let cluster = self.cluster;
-        !cluster.awaits_sync
+        !cluster.awaits_last_writes
             && cluster.is_stable(record)
             && (!fits || cluster.covers(&cluster.settled, record))
     }
@@ -894,7 +896,7 @@ impl KeyVisit<'_, '_, '_> {
     ///   increment may be on its way from the writer, or, if the writer has ended, from a
     ///   recipient.
     ///
-    /// Both waits end within a bounded number of rounds, or with one sync. A reset that an eviction
+    /// Neither case waits for a node that has stopped confirming writes. A reset that an eviction
     /// has written waits only while `racing_bytes` is small, because keeping it takes memory, and
     /// so causes further evictions. The first case may use half of [`TableLimits::waiting_bytes`].
     /// The second case has all of `waiting_bytes` on top of that, so that the first case cannot
@@ -904,7 +906,7 @@ impl KeyVisit<'_, '_, '_> {
         let cluster = self.cluster;
         let is_only_writer = self.transaction.start.rules.is_ordered && !cluster.has_remote_peers;
         let is_quiet =
-            is_only_writer && cluster.delivered.is_none() && !cluster.awaits_recipient_sync;
+            is_only_writer && cluster.delivered.is_none() && !cluster.awaits_linked_last_writes;
         if !subkey.role.is_shard() || is_quiet {
             return false;
         }
@@ -915,7 +917,7 @@ impl KeyVisit<'_, '_, '_> {
         let is_undelivered =
             cluster.delivered.as_ref().is_some_and(|it| !cluster.covers(&it.writes, &record));
         let may_be_extended = || {
-            cluster.awaits_recipient_sync
+            cluster.awaits_linked_last_writes
                 || !is_only_writer
                     && !cluster.is_stable(&record)
                     && !cluster.covers(&cluster.confirmed, &record)

@@ -270,7 +270,7 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         }
         let has_more = self.keyspace.collector.has_work();
         if has_more {
-            self.table.sync_with_unsynced_nodes();
+            self.table.schedule_resyncs();
             self.collect_step(None, &|_| false);
         }
         let compaction = self.compact_shards();

@@ -771,19 +771,66 @@ fn memory_pressure_keeps_a_reset_while_a_peer_may_have_an_increment_beyond_a_gap
     );
 }
 
+#[test]
+fn a_reset_waits_for_a_node_that_has_only_just_lost_its_link() {
+    with_an_increment_beyond_a_gap("cut 0 2 \n unlink 0 2 \n forget 0 1 \n wait 600");
+}
+
 /// Node 2 has reported the reset, and is cut off before it can report the increment.
 #[test]
 fn a_reset_waits_for_an_absent_node_that_may_have_the_last_increment_of_an_ended_process() {
+    for pause in [40, 100] {
+        let script = format!(
+            "database consistency=zonal \n sites 3
+             start all \n wait 60 \n link all \n wait 300
+             send 0 SET k1 a \n send 1 INCRBY k0 100 \n wait 60
+             cut 0 1 \n delay 2 1 ops 900 \n delay 2 1 messages 900
+             send 0 DEL k0 \n wait 40
+             cut 0 2 \n send 1 INCRBY k0 1 \n drain \n read 2 GET k0 = 1
+             crash 1 \n unlink 0 2 \n wait {pause} \n forget 0 1 \n wait 600
+             settle
+             read 0 GET k0 = 1 \n read 2 GET k0 = 1"
+        );
+        scenario(3, &script);
+    }
+}
+
+/// Node 0 reaches node 2 only through node 1, so no resync with node 2 is possible.
+#[test]
+fn garbage_does_not_wait_for_a_resync_with_a_node_that_is_reachable_only_indirectly() {
+    let writes = "send 0 SET k1 a \n wait 20 \n".repeat(30);
+    let script = format!(
+        "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
+         propose 1 INCRBY k0 1 \n wait 60
+         cut 0 2 \n unlink 0 2 \n crash 3 \n wait 300 \n forget 0 3 \n wait 100
+         send 0 DEL k0 \n {writes} records 0 1 \n settle"
+    );
+    scenario(4, &script);
+}
+
+#[test]
+fn a_reset_waits_for_the_last_increment_of_a_node_that_shuts_down() {
     scenario(
-        3,
-        "database consistency=zonal \n sites 3
-         start all \n wait 60 \n link all \n wait 300
+        2,
+        "database consistency=zonal \n sites 2 \n start all \n wait 60 \n link all \n wait 300
          send 0 SET k1 a \n send 1 INCRBY k0 100 \n wait 60
-         cut 0 1 \n delay 2 1 ops 900 \n delay 2 1 messages 900
-         send 0 DEL k0 \n wait 40
-         cut 0 2 \n send 1 INCRBY k0 1 \n drain \n read 2 GET k0 = 1
-         crash 1 \n unlink 0 2 \n wait 100 \n forget 0 1 \n wait 600
-         settle
-         read 0 GET k0 = 1 \n read 2 GET k0 = 1",
+         delay 1 0 ops 100 \n send 1 INCRBY k0 1 \n send 0 DEL k0
+         goodbye 1 \n wait 300 \n released 1 \n crash 1
+         settle \n read 0 GET k0 = 1",
+    );
+}
+
+#[test]
+fn a_ttl_record_waits_for_the_sync_from_a_node_that_shuts_down() {
+    scenario(
+        2,
+        "separate-pieces \n database consistency=eventual
+         start all \n wait 60 \n link all \n wait 60
+         cut 1 0 \n unlink 1 0 \n send 1 SADD k0 late
+         send 0 SADD k0 a ; PEXPIREAT k0 +20 \n wait 30
+         send 0 SADD k0 b ; PEXPIREAT k0 +9000 ; DEL k0 \n wait 60
+         heal 1 0 \n link 1 0 \n sync-until 0 1 begun \n delay 1 0 pieces 1000
+         goodbye 1 \n wait 70 \n delay 1 0 pieces 0 \n wait 300 \n released 1 \n crash 1
+         settle \n read 0 EXISTS k0 = 0 \n records 0 0",
     );
 }
