@@ -450,3 +450,10 @@ fn a_node_over_its_limit_may_use_the_memory_of_a_dropped_range_tombstone() {
 fn a_record_of_a_forgotten_lease_makes_older_grants_count_as_late() {
     passes(24_722_662);
 }
+
+/// A long call increments a key before its deadline, and is committed after a client has begun to
+/// watch the expired key.
+#[test]
+fn a_late_commit_does_not_change_an_expired_key_under_watch() {
+    passes(24_800_964);
+}

@@ -67,6 +67,9 @@ impl World {
             WatchedKeys::new(writer.table, writer.records, [key.as_bytes()].into_iter(), now)
         });
         let (watched, _) = watched.expect("the process has the database");
+        self.trace.record(self.now, &[self.procs[process].node_index], || {
+            format!("has a client that watches {key}")
+        });
         let watch =
             Watch { key, shown: self.shown_at(process, now.0), knew: self.knowledge(process) };
         self.clients.watching.insert(process, (watched, watch));

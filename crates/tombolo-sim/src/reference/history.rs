@@ -131,8 +131,11 @@ impl History {
     }
 
     /// For `WATCH`: returns whether transactions beyond `knew` have written the key, and whether
-    /// they have changed its value. A removal from a collection that has expired at `time` is no
-    /// change.
+    /// they have changed its value.
+    ///
+    /// A write to a key that has expired at `time` is no change, if the key keeps that deadline.
+    /// For example, a long call increments the key before the deadline, and is committed after it.
+    /// The leader then leaves the increment out.
     pub(crate) fn written_since(&self, key: &str, knew: &[Applied], time: u64) -> (bool, bool) {
         let Some(KeyHistory { states, is_unchecked, .. }) = self.keys.get(key) else {
             return (false, false);
@@ -140,15 +143,10 @@ impl History {
         let known = states.iter().take_while(|(by, _)| knew.get(*by) == Some(&Applied::Fully));
         let (old, new) = states.split_at(known.count());
         let old = old.last().and_then(|(_, state)| state.as_ref());
-        let expired = old.filter(|old| old.expires.is_some_and(|at| at <= time));
-        let is_rest = |item: &KeyContent| {
-            expired.is_some_and(|old| {
-                item.expires == old.expires
-                    && item.elements.iter().all(|it| old.elements.contains(it))
-            })
-        };
+        let deadline = old.and_then(|old| old.expires).filter(|at| *at <= time);
+        let stays_expired = |item: &KeyContent| deadline.is_some() && item.expires == deadline;
         let mut items = new.iter().filter_map(|(_, state)| state.as_ref());
-        let is_changed = items.any(|item| Some(item) != old && !is_rest(item));
+        let is_changed = items.any(|item| Some(item) != old && !stays_expired(item));
         (*is_unchecked || !new.is_empty(), is_changed && !is_unchecked)
     }
 
