@@ -4,7 +4,7 @@
 //! are counted in rounds:
 //!
 //! ```text
-//! 1 round  <  ABSENT_AFTER_ROUNDS  <  INDIRECT_AFTER_ROUNDS  <  MAX_LAG_ROUNDS
+//! 1 round  <  ABSENT_AFTER_ROUNDS  <  MAX_LAG_ROUNDS
 //! ```
 //!
 //! Each round checks whether a node has confirmed the writes of the round before. So a healthy node
@@ -27,11 +27,6 @@ pub(crate) fn round_interval(limits: TableLimits) -> u64 {
 /// The number of rounds of garbage collection within which a node must report that it has this
 /// node's writes. Otherwise the node counts as *absent*: down, cut off or lagging.
 pub(crate) const ABSENT_AFTER_ROUNDS: u64 = 2;
-
-/// A node that is still present after this many rounds without a link is reachable through a third
-/// node. A node that is cut off entirely also counts as present at first, for up to one round more
-/// than [`ABSENT_AFTER_ROUNDS`].
-pub(crate) const INDIRECT_AFTER_ROUNDS: u64 = 2 * ABSENT_AFTER_ROUNDS;
 
 /// The number of rounds for which garbage still waits for a lagging node whose link has stayed up.
 /// Beyond that, such a node could fill the memory of the others.

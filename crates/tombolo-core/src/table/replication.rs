@@ -895,9 +895,9 @@ impl<S: Store> Table<S> {
     /// Returns the nodes with which a *resync* is due: a sync that fetches the last writes of ended
     /// processes, which reports may not name (rule "Expired collections").
     ///
-    /// For example, process A crashes, and only node B has its last write, A.9. B may lack A.8, so
-    /// that its reports never name A.9. Or B may be cut off before its next report. Once A has left
-    /// the membership, writes that are concurrent with A.9 become stable without A.9.
+    /// For example, process C crashes, and only node B has its last write, C.9. B may lack C.8, so
+    /// that its reports never name C.9. Or B may be cut off before its next report. Once C has left
+    /// the membership, writes that are concurrent with C.9 become stable without C.9.
     ///
     /// So a resync with every node becomes due when a process leaves the membership, and again when
     /// a [leaving peer](Table::has_leaving_peer) closes its link. A resync with a new node is due
@@ -917,6 +917,10 @@ impl<S: Store> Table<S> {
     /// a sync is running. Call this regularly while the table has garbage. A table without garbage
     /// needs no resyncs.
     pub fn schedule_resyncs(&mut self) {
+        // All resyncs become due again when the leaving peer closes its link.
+        if self.has_leaving_peer() {
+            return;
+        }
         let is_ready =
             |node: &Incarnation| self.is_attached(*node) && self.sync_activity(*node).is_none();
         for node in self.nodes_to_resync().filter(is_ready).collect::<Vec<_>>() {

@@ -18,7 +18,7 @@
 //!
 //! The result is a [`ClusterProgress`]. [`LeaseContacts`] derives similar facts for client leases.
 
-use crate::timeouts::{ABSENT_AFTER_ROUNDS, INDIRECT_AFTER_ROUNDS, MAX_LAG_ROUNDS};
+use crate::timeouts::{ABSENT_AFTER_ROUNDS, MAX_LAG_ROUNDS};
 use std::collections::{BTreeMap, BTreeSet};
 use tombolo_core::{ForgottenNode, Incarnation, Millis, Store, Table, VersionVector};
 
@@ -59,14 +59,8 @@ impl Contacts {
             let first = || Contact { awaited: table.seen(), time: now, ..Contact::default() };
             let contact = self.nodes.entry(node).or_insert_with(first);
             contact.update(table, node, now);
-            let is_present =
-                contact.has_confirmed && now.since(contact.time) < ABSENT_AFTER_ROUNDS * round_ms;
-            let is_unlinked = is_present && !table.is_attached(node);
-            contact.unlinked_rounds = if is_unlinked { contact.unlinked_rounds + 1 } else { 0 };
-            if contact.unlinked_rounds > INDIRECT_AFTER_ROUNDS {
-                indirect.insert(node);
-            }
-            if is_present {
+            indirect.extend(contact.is_indirect.then_some(node));
+            if contact.has_confirmed && now.since(contact.time) < ABSENT_AFTER_ROUNDS * round_ms {
                 present.insert(node);
                 let shared =
                     |(origin, seq): (_, u64)| (origin, seq.min(contact.confirmed.seq_of(origin)));
@@ -129,15 +123,20 @@ struct Contact {
     has_confirmed: bool,
     /// True if the node's link has been up in every round since `time`.
     has_stayed_linked: bool,
-    /// The number of consecutive rounds in which the node was present, but had no link.
+    /// The number of consecutive rounds in which the node has had no link.
     unlinked_rounds: u64,
+    /// True if the node has no link, but a new report of it has arrived through a third node.
+    is_indirect: bool,
 }
 
 impl Contact {
     fn update<S: Store>(&mut self, table: &Table<S>, node: Incarnation, now: Millis) {
         // The clock may have been set back.
         self.time = self.time.min(now);
-        self.has_stayed_linked &= table.is_attached(node);
+        let is_linked = table.is_attached(node);
+        self.has_stayed_linked &= is_linked;
+        self.is_indirect &= !is_linked;
+        self.unlinked_rounds = if is_linked { 0 } else { self.unlinked_rounds + 1 };
         if !table.is_confirmed_by(node, &self.awaited) {
             return;
         }
@@ -147,7 +146,9 @@ impl Contact {
         // evidently alive: this node is applying its ops as they arrive, or the report has changed.
         if table.is_current(node) || reported != self.reported {
             self.time = now;
-            self.has_stayed_linked = table.is_attached(node);
+            self.has_stayed_linked = is_linked;
+            // In the first rounds without a link, the report may be the last one of that link.
+            self.is_indirect = self.unlinked_rounds > ABSENT_AFTER_ROUNDS;
         }
         self.confirmed = std::mem::replace(&mut self.awaited, table.seen());
         self.reported = reported;
@@ -167,7 +168,7 @@ pub(crate) struct ClusterProgress {
     /// before it got them. So no concurrent write can still arrive anywhere.
     pub(crate) settled: VersionVector,
     pub(crate) delivery: DeliveryProgress,
-    /// The nodes that keep up with this node's writes through a third node, without a link.
+    /// The nodes that have no link, but whose reports have arrived through a third node.
     indirect: BTreeSet<Incarnation>,
 }
 

@@ -379,8 +379,8 @@ pub(crate) struct ClusterView<'k> {
     /// ([`ClusterProgress::awaits_last_writes`]). Even a stable reset or TTL record may have to hide
     /// such a write.
     awaits_last_writes: bool,
-    /// True if those writes may come from a linked node that applies this node's ops, so that the
-    /// wait is normally short.
+    /// True if those writes may come from a node that is shutting down, or from a linked recipient.
+    /// That wait is normally short, so a reset waits even under memory pressure.
     awaits_linked_last_writes: bool,
     /// Covers the TTL records whose collections can get no more elements from other nodes: none is
     /// still in transit as an op, and no sync will restore one that this node has reclaimed.
@@ -877,7 +877,8 @@ impl KeyVisit<'_, '_, '_> {
     /// reached every node, which is called [settled](ClusterProgress::settled).
     ///
     /// A record can be stable and settled although another node has a concurrent write of a process
-    /// that has left the membership. So the record also waits until this node has such writes.
+    /// that has left the membership. So the record also waits until the
+    /// [resyncs](Table::nodes_to_resync), which fetch such writes, are complete.
     fn has_waited_enough(&self, record: &[u8], fits: bool) -> bool {
         let cluster = self.cluster;
         !cluster.awaits_last_writes
@@ -896,12 +897,13 @@ impl KeyVisit<'_, '_, '_> {
     ///   increment may be on its way from the writer, or, if the writer has ended, from a
     ///   recipient.
     ///
-    /// Neither case waits for a node that has stopped confirming writes. A reset that an eviction
-    /// has written waits only while `racing_bytes` is small, because keeping it takes memory, and
-    /// so causes further evictions. The first case may use half of [`TableLimits::waiting_bytes`].
-    /// The second case has all of `waiting_bytes` on top of that, so that the first case cannot
-    /// crowd it out: an old total that returns with a further increment stays for good, while a
-    /// cancelled increment shows only until the shard's last increment arrives.
+    /// Both waits end when the awaited node has lost its link or has stopped confirming writes for
+    /// long. A reset that an eviction has written waits only while `racing_bytes` is small, because
+    /// keeping it takes memory, and so causes further evictions. The first case may use half of
+    /// [`TableLimits::waiting_bytes`]. The second case has all of `waiting_bytes` on top of that,
+    /// so that the first case cannot crowd it out: an old total that returns with a further
+    /// increment stays for good, while a cancelled increment shows only until the shard's last
+    /// increment arrives.
     fn is_racing(&self, subkey: Subkey<'_>) -> bool {
         let cluster = self.cluster;
         let is_only_writer = self.transaction.start.rules.is_ordered && !cluster.has_remote_peers;

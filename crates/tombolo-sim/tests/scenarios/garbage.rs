@@ -798,14 +798,13 @@ fn a_reset_waits_for_an_absent_node_that_may_have_the_last_increment_of_an_ended
 /// Node 0 reaches node 2 only through node 1, so no resync with node 2 is possible.
 #[test]
 fn garbage_does_not_wait_for_a_resync_with_a_node_that_is_reachable_only_indirectly() {
-    let writes = "send 0 SET k1 a \n wait 20 \n".repeat(30);
-    let script = format!(
+    scenario(
+        4,
         "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
          propose 1 INCRBY k0 1 \n wait 60
          cut 0 2 \n unlink 0 2 \n crash 3 \n wait 300 \n forget 0 3 \n wait 100
-         send 0 DEL k0 \n {writes} records 0 1 \n settle"
+         send 0 DEL k0 \n wait 600 \n records 0 0 \n settle",
     );
-    scenario(4, &script);
 }
 
 #[test]
