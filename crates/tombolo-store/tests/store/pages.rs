@@ -24,6 +24,9 @@ use tombolo_store::{
 const TYPES: [CollectionType; 6] = [Counter, Hash, SortedSet, Set, List, Stream];
 const KEY: &[u8] = b"key";
 
+/// The store builds no tree for a leaf with at most this many rows. It merges the rows instead.
+const FEW_ROWS: u16 = 15;
+
 /// The entries of a collection, by the encoded keys of their records.
 type Entries = BTreeMap<Vec<u8>, Entry>;
 
@@ -203,15 +206,20 @@ proptest! {
         receiver.assert_equal_and_empty_it(&expected);
     }
 
+    /// The exception is a leaf with [`FEW_ROWS`] that arrives before the receiver has a tree.
     #[test]
-    fn an_empty_store_adopts_all_pages_of_a_key_without_a_ttl(mut all in collections(1_500)) {
+    fn an_empty_store_adopts_the_pages_of_a_key_without_a_ttl(mut all in collections(1_500)) {
         all.remove(&Subkey::ttl(KEY).to_bytes());
         let sender = TestStore::with(&all);
         let (pages, others) = sender.pages();
         prop_assert!(others.is_empty());
         let mut receiver = TestStore::with(&others);
+        let mut has_tree = false;
         for page in &pages {
-            prop_assert!(receiver.add_page(page, &unpacked(page)));
+            let may_be_merged = !has_tree && !page.is_entire_key && page.records <= FEW_ROWS;
+            let is_adopted = receiver.add_page(page, &unpacked(page));
+            prop_assert!(is_adopted || may_be_merged);
+            has_tree |= is_adopted;
         }
         receiver.assert_equal_and_empty_it(&sender);
     }
