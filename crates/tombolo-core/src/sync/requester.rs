@@ -153,8 +153,8 @@ pub struct Syncs {
     /// sync.
     partial_keys: BTreeMap<u64, PartialKeys>,
     /// The nodes with which a [resync](crate::Table::nodes_to_resync) is due. Each maps to the
-    /// value of `last_session` when the resync became due. Only a merge with a higher session number
-    /// counts as that resync.
+    /// value of `last_session` when the resync became due. Only a merge with a higher session
+    /// number counts as that resync.
     resyncs: BTreeMap<Incarnation, u64>,
     last_session: u64,
     damage: DamagedOrigins,
@@ -492,8 +492,8 @@ impl Syncs {
     /// Checks that the merge with `peer` fits into `memory`. If `chunk` or the rest of the response
     /// does not fit, the sync stops merging, and only measures how much memory the response needs.
     ///
-    /// With [`MemoryCheck::MayEvict`], the result may be [`MemoryDemand::Eviction`] instead, and the
-    /// sync stays a merge. Otherwise returns the bytes that the merge will add after `chunk`.
+    /// With [`MemoryCheck::MayEvict`], the result may be [`MemoryDemand::Eviction`] instead, and
+    /// the sync stays a merge. Otherwise returns the bytes that the merge will add after `chunk`.
     pub(crate) fn check_memory<S: Store>(
         &mut self,
         content: &mut TableContent<S>,

@@ -796,8 +796,8 @@ impl<S: Store> Table<S> {
     /// Checks that the merge with `peer` fits into `memory`. If `chunk` or the rest of the response
     /// does not fit, the sync stops merging, and only measures how much memory the response needs.
     ///
-    /// With [`MemoryCheck::MayEvict`], the result may be [`MemoryDemand::Eviction`] instead, and the
-    /// sync stays a merge. Otherwise returns the bytes that the merge will add after `chunk`.
+    /// With [`MemoryCheck::MayEvict`], the result may be [`MemoryDemand::Eviction`] instead, and
+    /// the sync stays a merge. Otherwise returns the bytes that the merge will add after `chunk`.
     pub(crate) fn check_memory(
         &mut self,
         (peer, session): (Incarnation, u64),

@@ -376,8 +376,8 @@ pub(crate) struct ClusterView<'k> {
     pub(crate) delivered: Option<Checkpoint>,
     pub(crate) has_remote_peers: bool,
     /// True if this node may still get the last writes of a process that has left the membership
-    /// ([`ClusterProgress::awaits_last_writes`]). Even a stable reset or TTL record may have to hide
-    /// such a write.
+    /// ([`ClusterProgress::awaits_last_writes`]). Even a stable reset or TTL record may have to
+    /// hide such a write.
     awaits_last_writes: bool,
     /// True if those writes may come from a node that is shutting down, or from a linked recipient.
     /// That wait is normally short, so a reset waits even under memory pressure.
