@@ -20,12 +20,16 @@ pub struct Roster {
     pub may_run: BTreeSet<Incarnation>,
     /// Number of nodes, this node included.
     pub nodes: u16,
-    /// The number of nodes whose fate is known: the current nodes, plus the former nodes that are
-    /// known to have ended. Each counter shard records the size of its cluster. If that size is
-    /// above this number, a node that knows the shard may be cut off, so the shard is not
-    /// compacted.
+    /// The number of nodes whose fate is known: the current nodes, plus the nodes that have left
+    /// cleanly and have stayed away until they were forgotten. Each counter shard records the size
+    /// of its cluster. If that size is above this number, a missing node may have rewritten the
+    /// shard, so the shard is not compacted.
     ///
-    /// While a node is forgotten (removed from the membership, but perhaps still running), only the
+    /// A node that has left only recently does not count, because it is likely to start again from
+    /// its snapshots. If it counted, the last node of each shutdown would compact alone. Two nodes
+    /// could then save different compactions of one counter, whose merge counts a shard twice.
+    ///
+    /// While a node is forgotten that has not left cleanly, and so may still be running, only the
     /// current nodes count. Otherwise the ended nodes could make up for the missing node.
     pub accounted: u16,
 }

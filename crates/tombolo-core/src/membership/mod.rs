@@ -464,9 +464,8 @@ impl MembershipList {
         let nodes = may_run.len() + 1;
         may_run.extend(self.former.forgotten());
         let has_forgotten = may_run.len() >= nodes;
-        let known = 1 + self.others.len() + self.former.len();
         let count = |count: usize| u16::try_from(count).unwrap_or(u16::MAX);
-        let accounted = count(if has_forgotten { nodes } else { known });
+        let accounted = count(if has_forgotten { nodes } else { nodes + self.former.retired() });
         Roster { may_run, nodes: count(nodes), accounted }
     }
 }
@@ -565,9 +564,10 @@ impl FormerNodes {
         self.nodes.is_empty()
     }
 
-    /// The number of nodes that have left or were forgotten.
-    fn len(&self) -> usize {
-        self.nodes.len()
+    /// The number of nodes that have left cleanly, and were then forgotten because they did not
+    /// start again.
+    fn retired(&self) -> usize {
+        self.nodes.values().filter(|end| end.left && !end.forgotten.is_multiple_of(2)).count()
     }
 
     /// The processes that were removed from the membership list without leaving cleanly. They may

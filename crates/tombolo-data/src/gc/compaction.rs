@@ -25,6 +25,7 @@ use crate::records::Collection;
 use crate::transaction::change_list::ChangeKind;
 use crate::transaction::{Transaction, TransactionContext};
 use std::cmp::Reverse;
+use std::mem;
 use std::sync::Arc;
 use tombolo_core::{EntryRef, Incarnation, Roster, VersionVector};
 
@@ -36,8 +37,12 @@ pub(crate) struct ShardCompactor {
     /// The cluster's membership, and the table's count of syncs that brought writes, when the
     /// latest scan of the shards was planned. A change of either calls for a new scan.
     planned_for: (Arc<Roster>, u64),
-    /// True if another pass must follow.
+    /// True if another pass must follow, because the membership has changed or a sync has brought
+    /// writes.
     is_due: bool,
+    /// True if another pass must follow, because a pass has found shards that it could not combine
+    /// yet.
+    is_unfinished: bool,
     pass: Option<CompactionPass>,
 }
 
@@ -45,6 +50,8 @@ struct CompactionPass {
     /// This node's version vector when this scan of the shards was created. The scan begins only
     /// once these writes are stable, so it waits for a node that is down and lacks them.
     after: Arc<VersionVector>,
+    /// True if an earlier pass has left shards for this pass to combine.
+    is_follow_up: bool,
     /// The cursor of the scan of collections. `None` at its end.
     cursor: Option<u64>,
     /// The collections with shards that the scan has found, of which the last is being visited.
@@ -72,7 +79,14 @@ impl ShardCompactor {
             self.planned_for = (Arc::clone(roster), claims);
             self.is_due = true;
         }
-        self.is_due || self.pass.is_some()
+        self.is_due || self.is_unfinished || self.pass.is_some()
+    }
+
+    /// Returns true if shards are waiting to be combined. The leader must first fetch the last
+    /// increments of their processes, by [resyncs](tombolo_core::Table::nodes_to_resync). An
+    /// increment that arrived later would bring back a deleted shard, which would then count twice.
+    pub(crate) fn has_waiting_shards(&self) -> bool {
+        self.pass.as_ref().is_some_and(|pass| pass.is_follow_up)
     }
 
     /// Does the next step of the pass in `transaction`: marks the shards of ended processes as
@@ -87,20 +101,22 @@ impl ShardCompactor {
         cluster: &ClusterView<'_>,
         leads: bool,
     ) -> TxResult<bool> {
-        let ShardCompactor { planned_for: (roster, _), is_due, pass } = self;
+        let ShardCompactor { planned_for: (roster, _), is_due, is_unfinished, pass } = self;
         let pass = pass.get_or_insert_with(|| {
             *is_due = false;
             let after = Arc::clone(&cluster.seen);
-            CompactionPass { after, cursor: Some(0), keys: Vec::new(), element: 0 }
+            let is_follow_up = mem::take(is_unfinished);
+            CompactionPass { after, is_follow_up, cursor: Some(0), keys: Vec::new(), element: 0 }
         });
-        if !cluster.stable.includes(&pass.after) {
+        let awaits_resyncs = leads && cluster.awaits_last_writes;
+        if !cluster.stable.includes(&pass.after) || pass.is_follow_up && awaits_resyncs {
             return Ok(false);
         }
         let mut left = cluster.limits.step;
         if pass.keys.is_empty() {
             let Some(cursor) = pass.cursor else {
                 self.pass = None;
-                return Ok(self.is_due);
+                return Ok(self.is_due || self.is_unfinished);
             };
             let next = transaction.records.scan_collections(cursor, left, &mut |found| {
                 pass.keys.extend(found.has_shards().then(|| found.key().into()));
@@ -113,7 +129,14 @@ impl ShardCompactor {
             for (found, name) in
                 found.iter().flat_map(|it| names.iter().map(move |name| (it, name)))
             {
-                *is_due |= freeze_or_compact(transaction, &**found, name, roster, cluster)?;
+                *is_unfinished |= freeze_or_compact(
+                    transaction,
+                    &**found,
+                    name,
+                    roster,
+                    cluster,
+                    awaits_resyncs,
+                )?;
             }
             if !leads && transaction.written() > 0 {
                 return Ok(false);
@@ -139,14 +162,16 @@ fn counter_names(found: Option<&dyn Collection>, cursor: u64, count: usize) -> (
 }
 
 /// Works on the shards that ended processes have left in the element `name`. Marks them as final
-/// (*freezes* them), or combines them into one if every node has them frozen. Returns true if a
-/// later pass must continue the work.
+/// (*freezes* them), or combines them into one if every node has them frozen. Nothing is combined
+/// while this node `awaits_resyncs`, which may bring a later increment of a shard. Returns true if
+/// a later pass must continue the work.
 fn freeze_or_compact(
     transaction: &mut Transaction<'_>,
     found: &dyn Collection,
     name: &[u8],
     roster: &Roster,
     cluster: &ClusterView<'_>,
+    awaits_resyncs: bool,
 ) -> TxResult<bool> {
     let TransactionContext { writer: me, now, max_single_deletes, .. } = transaction.start;
     let mut stored = Vec::new();
@@ -164,9 +189,9 @@ fn freeze_or_compact(
         // commit (*proposals*). These shards have its id with all bits inverted.
         let writer = CounterShard::writer(it.subkey.name);
         let has_ended = is_frozen(it) || !may_run(writer) && !may_run(Incarnation(!writer.0));
-        // If the cluster was larger when the shard was written, a node that has since been removed
-        // from the cluster may have the shard too. Stability does not wait for that node, so the
-        // shard must stay as it is.
+        // If the cluster was larger when the shard was written, a node that has since left or was
+        // forgotten may have the shard too. Stability does not wait for that node, so the shard
+        // must stay as it is.
         let is_accounted = it.shard.cluster_size() <= roster.accounted;
         // Before it began, this scan has waited until the writes in this node's version vector were
         // stable. A shard that arrived after a gap, such as A.9 without A.8, is not among those
@@ -194,7 +219,7 @@ fn freeze_or_compact(
     if !has_several || ended.iter().any(|it| is_open(&it)) {
         return Ok(has_several);
     }
-    if !ended.iter().all(|it| cluster.is_stable(&it.subkey.to_bytes())) {
+    if awaits_resyncs || !ended.iter().all(|it| cluster.is_stable(&it.subkey.to_bytes())) {
         return Ok(true);
     }
     compact(transaction, &shards, &ended).map(|()| false)

@@ -304,6 +304,9 @@ impl<S: OpenKeys> Writer<'_, '_, S> {
         // concurrently, each shard would get two siblings. A shard with siblings is frozen again,
         // so the two leaders would never finish.
         let leads = self.leads() && self.table.is_first_site();
+        if leads && self.keyspace.compactor.has_waiting_shards() {
+            self.table.schedule_resyncs();
+        }
         let mut transaction = self.begin_maintenance();
         let cluster = ClusterView::of(self.table, &self.keyspace.collector.progress);
         let has_more = self.keyspace.compactor.step(&mut transaction, &cluster, leads);

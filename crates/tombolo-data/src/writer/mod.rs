@@ -779,8 +779,8 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
         let subject = Subject::of(&resolvable.key);
         let counts = |value: &[u8]| self.keyspace.rules.has_collections && subject.counts(value);
         let last = resolvable.siblings.iter().rfind(|it| it.value.as_deref().is_some_and(counts));
-        // Suppose that the cluster has fewer nodes than when the shard was written. A node that the
-        // cluster has forgotten may have deleted the increments, and its delete would not remove a
+        // Suppose that the cluster has fewer nodes than when the shard was written. A node that has
+        // left or was forgotten may have deleted the increments, and its delete would not remove a
         // merged shard that it has never seen. So write nothing: readers merge the siblings by
         // themselves.
         let lacks_nodes =

@@ -19,8 +19,9 @@ impl World {
     /// Records a compaction, if the garbage collection of `process` has made one by the writes
     /// `dots`.
     ///
-    /// The merge rules still hold for a compacted counter, unless a compacted shard could still
-    /// grow (`docs/reference/data-types.md`). In that case the checks of the key end.
+    /// The merge rules still hold for a compacted counter, unless a running node may have been
+    /// forgotten, or a compacted shard could still grow (`docs/reference/data-types.md`). In these
+    /// cases the checks of the key end.
     pub(super) fn note_compactions(&mut self, process: usize, dots: &[Dot]) {
         let is_compaction =
             |op: &Op| op.value.iter().any(|value| Subject::of(&op.key).is_compaction(value));
@@ -34,8 +35,8 @@ impl World {
             return;
         };
         let key = self.clients.workload.key_in(&target.key);
-        let awaits_all = self.procs[process].node.nodes().awaited().len() + 1 == self.config.nodes;
-        if !awaits_all || sources.any(|op| self.may_grow(process, &op.key)) {
+        let has_forgotten = self.procs[process].node.nodes().roster().has_forgotten();
+        if has_forgotten || sources.any(|op| self.may_grow(process, &op.key)) {
             self.clients.history.stop_checking(&key);
         }
         for dot in dots.iter().copied() {

@@ -122,3 +122,35 @@ fn a_merged_counter_shard_does_not_undo_the_delete_of_a_forgotten_node() {
     );
     scenario(3, &story);
 }
+
+/// The cluster stops and starts twice, and each time another node is the last to stop. Node 0 shuts
+/// down before node 1 has synced with it, so neither node learns what the other has done alone.
+#[test]
+fn the_last_node_of_a_shutdown_compacts_nothing() {
+    on_two_nodes(&format!(
+        "send 0 INCRBY k0 1 \n {RESTART_0}
+         send 0 INCRBY k0 4 \n wait 100
+         goodbye 1 \n drain \n cut 0 1 \n unlink 0 1 \n reload 1 \n wait 300
+         reload 0 \n heal 0 1 \n goodbye 0 \n link 0 1 \n cut 0 1 \n unlink 0 1 \n wait 600
+         reload 0 \n heal 0 1 \n link 0 1 \n wait 600
+         read 1 GET k0 = 5
+         records 1 1"
+    ));
+}
+
+#[test]
+fn the_shards_that_a_departed_node_has_are_compacted_once_it_is_forgotten() {
+    scenario(
+        3,
+        &format!(
+            "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
+             send 0 INCRBY k0 1 \n {RESTART_0}
+             send 0 INCRBY k0 2 \n wait 40
+             goodbye 2 \n drain \n crash 2 \n {RESTART_0}
+             records 0 2
+             forget 1 2 \n wait 300
+             records 0 1
+             read 0 GET k0 = 3"
+        ),
+    );
+}
