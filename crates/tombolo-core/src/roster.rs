@@ -6,6 +6,12 @@
 //!
 //! A process is *forgotten* if it was removed from the membership without being known to have
 //! ended. It may still be running on another side of a partition.
+//!
+//! A node that has shut down cleanly is *expected to restart* while it is still in the membership
+//! list, by default for an hour. Compaction must wait for such a node. Suppose that node A stops
+//! last when the cluster shuts down, and compacts a counter alone. At the next start, A stops again
+//! before node B has synced with it, and B compacts the counter alone too. The two snapshots have
+//! different compactions, whose merge counts a shard twice.
 
 use crate::id::Incarnation;
 use alloc::collections::BTreeSet;
@@ -20,17 +26,15 @@ pub struct Roster {
     pub may_run: BTreeSet<Incarnation>,
     /// Number of nodes, this node included.
     pub nodes: u16,
+    /// The size of the cluster, which each new version of a counter shard records. It equals
+    /// `nodes`, but does not shrink while a node is expected to restart.
+    pub size: u16,
     /// The number of nodes whose fate is known: the current nodes, plus the nodes that have left
-    /// cleanly and have stayed away until they were forgotten. Each counter shard records the size
-    /// of its cluster. If that size is above this number, a missing node may have rewritten the
-    /// shard, so the shard is not compacted.
+    /// cleanly and are no longer expected to restart. If a shard records a larger size, a missing
+    /// node may have rewritten the shard, so the shard is not compacted.
     ///
-    /// A node that has left only recently does not count, because it is likely to start again from
-    /// its snapshots. If it counted, the last node of each shutdown would compact alone. Two nodes
-    /// could then save different compactions of one counter, whose merge counts a shard twice.
-    ///
-    /// While a node is forgotten that has not left cleanly, and so may still be running, only the
-    /// current nodes count. Otherwise the ended nodes could make up for the missing node.
+    /// While a node is forgotten or expected to restart, only the current nodes count. Otherwise
+    /// the nodes that left long ago could make up for the missing node.
     pub accounted: u16,
 }
 
@@ -46,6 +50,6 @@ impl Roster {
 impl Default for Roster {
     /// The roster of a node that is alone.
     fn default() -> Roster {
-        Roster { may_run: BTreeSet::new(), nodes: 1, accounted: 1 }
+        Roster { may_run: BTreeSet::new(), nodes: 1, size: 1, accounted: 1 }
     }
 }

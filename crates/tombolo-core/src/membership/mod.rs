@@ -456,17 +456,21 @@ impl MembershipList {
         self.version += 1;
     }
 
-    /// Returns the [`Roster`]: the processes that may still be running, and the size of the
-    /// cluster. Tables need it to compact counter shards. The cost grows with the number of nodes
-    /// that have left or were forgotten.
-    pub fn roster(&self) -> Roster {
-        let mut may_run = self.awaited();
-        let nodes = may_run.len() + 1;
-        may_run.extend(self.former.forgotten());
-        let has_forgotten = may_run.len() >= nodes;
+    /// Returns the [`Roster`] that follows `previous`: the processes that may still be running, and
+    /// the size of the cluster. Tables need it to compact counter shards. The cost grows with the
+    /// number of nodes that have left or were forgotten.
+    pub fn roster(&self, previous: &Roster) -> Roster {
         let count = |count: usize| u16::try_from(count).unwrap_or(u16::MAX);
-        let accounted = count(if has_forgotten { nodes } else { nodes + self.former.retired() });
-        Roster { may_run, nodes: count(nodes), accounted }
+        let mut may_run = self.awaited();
+        let nodes = count(may_run.len() + 1);
+        let expects_restart = may_run.len() < self.others.len();
+        may_run.extend(self.former.forgotten());
+        let size = if expects_restart { nodes.max(previous.size) } else { nodes };
+        let mut roster = Roster { may_run, nodes, size, accounted: nodes };
+        if !expects_restart && !roster.has_forgotten() {
+            roster.accounted = nodes.saturating_add(count(self.former.len()));
+        }
+        roster
     }
 }
 
@@ -564,10 +568,9 @@ impl FormerNodes {
         self.nodes.is_empty()
     }
 
-    /// The number of nodes that have left cleanly, and were then forgotten because they did not
-    /// start again.
-    fn retired(&self) -> usize {
-        self.nodes.values().filter(|end| end.left && !end.forgotten.is_multiple_of(2)).count()
+    /// The number of nodes that have left or were forgotten.
+    fn len(&self) -> usize {
+        self.nodes.len()
     }
 
     /// The processes that were removed from the membership list without leaving cleanly. They may

@@ -281,3 +281,26 @@ fn a_report_from_before_a_goodbye_does_not_take_it_back() {
     former.add(&NodeInfo { left: true, ..node.clone() });
     assert_eq!(former.check_report(&node), ReportCheck::Outdated);
 }
+
+#[test]
+fn the_cluster_keeps_its_size_while_a_node_is_expected_to_restart() {
+    let mut nodes = new_list();
+    let mut roster = Roster::default();
+    let mut size_and_accounted = |nodes: &MembershipList| {
+        roster = nodes.roster(&roster);
+        (roster.size, roster.accounted)
+    };
+    let left = |name| NodeInfo { left: true, ..node_info(name, 1) };
+    for node in [left("long-gone"), node_info("b", 1), node_info("c", 1)] {
+        nodes.learn(&node);
+    }
+    assert_eq!(size_and_accounted(&nodes), (3, 4));
+    nodes.learn(&left("b"));
+    assert_eq!(size_and_accounted(&nodes), (3, 2));
+    nodes.learn(&left("c"));
+    assert_eq!(size_and_accounted(&nodes), (3, 1));
+    nodes.learn(&node_info("b", 2));
+    assert_eq!(size_and_accounted(&nodes), (3, 2));
+    nodes.forget("c", |_| false).unwrap();
+    assert_eq!(size_and_accounted(&nodes), (2, 4));
+}

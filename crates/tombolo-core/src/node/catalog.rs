@@ -268,7 +268,8 @@ impl<T: TableHost> Catalog<T> {
 
     /// Gives the tables the [`Roster`], if it has changed. The roster says which processes may
     /// still be running, which a table must know to compact counter shards.
-    pub(super) fn set_roster(&mut self, roster: Roster) {
+    pub(super) fn update_roster(&mut self, nodes: &MembershipList) {
+        let roster = nodes.roster(&self.roster);
         if roster != *self.roster {
             self.roster = Arc::new(roster);
             self.ids().for_each(|id| self.with(id, |it| it.set_roster(Arc::clone(&self.roster))));

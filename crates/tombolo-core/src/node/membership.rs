@@ -223,7 +223,7 @@ impl Membership {
         cx.wake_all();
         let awaited = cx.nodes.awaited();
         cx.clocks.retain_nodes(&awaited);
-        cx.catalog.set_roster(cx.nodes.roster());
+        cx.catalog.update_roster(&cx.nodes);
         if cx.catalog.set_nodes(&awaited) {
             replication.keep_nodes(&awaited);
         }

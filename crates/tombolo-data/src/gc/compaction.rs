@@ -214,7 +214,7 @@ fn freeze_or_compact(
     let is_open =
         |it: &&&StoredShard<'_>| !is_frozen(it) || cluster.has_siblings(&it.subkey.to_bytes());
     for it in ended.iter().filter(is_open) {
-        rewrite(transaction, it, it.shard.frozen(roster.nodes))?;
+        rewrite(transaction, it, it.shard.frozen(roster.size))?;
     }
     if !has_several || ended.iter().any(|it| is_open(&it)) {
         return Ok(has_several);

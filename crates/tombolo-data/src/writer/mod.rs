@@ -294,7 +294,7 @@ impl<'r, S: OpenKeys> Writer<'_, 'r, S> {
             leader: if rules.is_strict { writer } else { self.table.leader() },
             is_proposal: false,
             may_call_function: false,
-            cluster_size: self.table.roster().nodes,
+            cluster_size: self.table.roster().size,
             leads_all: !self.table.lacks_nodes() && !self.table.has_remote_peers(),
             has_forgotten: self.table.roster().has_forgotten(),
             has_been_zonal: self.table.has_been_zonal(),

@@ -11,7 +11,7 @@ use crate::oracle::{Cause, Op};
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
-use tombolo_core::{Dot, Incarnation};
+use tombolo_core::{Dot, Incarnation, Roster};
 use tombolo_data::encoding::CounterShard;
 use tombolo_data::{Aspect, Subject};
 
@@ -35,8 +35,8 @@ impl World {
             return;
         };
         let key = self.clients.workload.key_in(&target.key);
-        let has_forgotten = self.procs[process].node.nodes().roster().has_forgotten();
-        if has_forgotten || sources.any(|op| self.may_grow(process, &op.key)) {
+        let roster = self.procs[process].node.nodes().roster(&Roster::default());
+        if roster.has_forgotten() || sources.any(|op| self.may_grow(process, &op.key)) {
             self.clients.history.stop_checking(&key);
         }
         for dot in dots.iter().copied() {

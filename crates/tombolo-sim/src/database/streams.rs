@@ -20,7 +20,7 @@ use crate::reference::{
 };
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
-use tombolo_core::{Consistency, Dot, Millis};
+use tombolo_core::{Consistency, Dot, Millis, Roster};
 use tombolo_data::{StreamRecord, Subject, TableRules, Transaction, TransactionContext};
 
 /// The streams of a node before it commits.
@@ -185,7 +185,7 @@ impl World {
     ) -> Checked {
         let me = &self.procs[process];
         let is_linked = me.with_table(self.database(), |t| !t.lacks_nodes()) == Some(true);
-        let peers = me.node.nodes().roster().may_run;
+        let peers = me.node.nodes().roster(&Roster::default()).may_run;
         let peers = peers.iter().map(|peer| self.by_incarnation[peer]).collect();
         let site = self.was_zonal().then(|| me.node_index % self.config.sites);
         let drops_run = dots.iter().map(|dot| self.op(*dot)).any(|op| {
