@@ -837,6 +837,11 @@ impl RemoteWrites {
 
     /// Records that the write `dot` has added a value to `key`.
     pub fn note(&mut self, key: &[u8], dot: Dot) {
+        // No check can use a write that is older than a forgotten one. A large sync brings writes
+        // in the order of their keys, so it soon has almost only such writes.
+        if self.forgotten.covers(dot) {
+            return;
+        }
         if self.keys.insert(dot, xxh3_64(key)).is_none() {
             self.order.push_back(dot);
         }
