@@ -34,6 +34,17 @@ ALLOCATE = re.compile(r"(malloc|calloc|realloc|posix_memalign)(@.*)?$"
 Counts = collections.namedtuple("Counts", "instructions misses atomics allocations")
 
 
+def with_slow_clock():
+    """Returns `COMMAND` for a server whose clocks are slowed down as much as callgrind slows down
+    its code. `slow_clock.c` explains why."""
+    bench = os.path.dirname(os.path.abspath(__file__))
+    library = os.path.join(os.path.dirname(bench), "target", "bench", "slow_clock.so")
+    os.makedirs(os.path.dirname(library), exist_ok=True)
+    source = os.path.join(bench, "slow_clock.c")
+    subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source], check=True)
+    return ["env", f"LD_PRELOAD={library}", *COMMAND]
+
+
 class Callgrind:
     """Controls the process `pid`, which was started with `COMMAND` in `folder`."""
 
