@@ -438,6 +438,13 @@ fn a_write_may_free_a_lease_in_the_step_in_which_a_sync_has_brought_it() {
     passes(24_709_418);
 }
 
+/// A tick finds a node down, and a write under memory pressure frees that node's hidden records
+/// before the tick ends.
+#[test]
+fn a_write_may_free_hidden_records_in_the_step_in_which_their_owner_goes_down() {
+    passes(25_303_398);
+}
+
 /// The node is over its limit even without a range tombstone that the sync removes at its end.
 #[test]
 fn a_node_over_its_limit_may_use_the_memory_of_a_dropped_range_tombstone() {

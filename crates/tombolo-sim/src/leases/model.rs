@@ -181,6 +181,15 @@ impl World {
         let table = self.lease_table();
         let alive = self.alive();
         let mut has_changed = false;
+        // This comes first, because an owner may go down and lose its records in the same step.
+        for process in alive.iter().copied() {
+            let node = &self.procs[process].node;
+            if node.tables().pressure.get() > MemoryPressure::None {
+                let up = node.liveness().up();
+                let down = self.by_incarnation.keys().filter(|owner| !up.contains(owner));
+                self.leases.down_under_pressure.extend(down.map(|owner| (process, *owner)));
+            }
+        }
         for process in 0..self.procs.len() {
             for reading in self.procs[process].node.tables().before_writes.take() {
                 self.observe_reading(process, reading);
@@ -192,11 +201,6 @@ impl World {
             let Some((changes, timestamp)) = state else { continue };
             // A transaction runs at the time of its HLC timestamp, which may be ahead of the clock.
             let time = me.node.tables().wall().max(timestamp);
-            if me.node.tables().pressure.get() > MemoryPressure::None {
-                let up = me.node.liveness().up();
-                let down = self.by_incarnation.keys().filter(|owner| !up.contains(owner));
-                self.leases.down_under_pressure.extend(down.map(|owner| (process, *owner)));
-            }
             if self.leases.read_at.insert(process, changes) != Some(changes) {
                 has_changed = true;
                 let reading = me.with_table(table, |t| TableReading::of(t)).unwrap_or_default();
