@@ -138,21 +138,21 @@ class Profile:
 
         A profile has only direct callers. If `root` makes 30 of the 40 calls of `grow`, then three
         quarters of the calls from `grow` to `malloc` count for `root`.
+
+        Calls can form cycles, as between Rust and Lua. So the estimate is repeated until it no
+        longer changes.
         """
-        found = {root: 1.0}
-
-        def share(function):
-            if function not in found:
-                # This ends the search in a recursive function.
-                found[function] = None
-                parts = [(share(caller), cost[event])
-                         for caller, cost in self.callers.get(function, {}).items()]
-                parts = [(part, weight) for part, weight in parts if part is not None]
-                total = sum(weight for _, weight in parts)
-                found[function] = sum(part * weight for part, weight in parts) / max(total, 1)
-            return found[function]
-
-        return {function: share(function) for function in self.own}
+        found = dict.fromkeys(self.own, 0.0) | {root: 1.0}
+        change = 1.0
+        while change > 1e-4:
+            change = 0.0
+            for function, callers in self.callers.items():
+                total = sum(cost[event] for cost in callers.values())
+                if function != root and total:
+                    below = sum(found.get(it, 0) * cost[event] for it, cost in callers.items())
+                    change = max(change, below / total - found.get(function, 0))
+                    found[function] = below / total
+        return found
 
     def counts(self, requests, root=None):
         """Returns the counts for one request: below `root`, or else in the entire process."""

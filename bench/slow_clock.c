@@ -1,14 +1,16 @@
-// Makes the clocks of a process run 50 times slower. `bench/callgrind.py` preloads this library.
+// Makes the clocks of a process run 250 times slower. `bench/callgrind.py` preloads this library.
 //
-// A server under callgrind runs about 50 times slower than usual, but its clocks do not. A
+// A server under callgrind runs up to 250 times slower than usual, but its clocks do not. A
 // connection yields after a millisecond, so it would yield after almost every expensive command
 // instead of once in many pipelines. The counts would then depend on the speed of the machine.
+//
+// libfaketime could do the same, but would add its own instructions to every reading of a clock.
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <time.h>
 
-enum { SLOWDOWN = 50, NANOS_PER_SECOND = 1000000000 };
+enum { SLOWDOWN = 250, NANOS_PER_SECOND = 1000000000 };
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
     static int (*real_clock_gettime)(clockid_t, struct timespec *);
