@@ -29,7 +29,7 @@ use serde_json::{Value, json};
 use tombolo_node::status::{
     Conflict, KeyVersion, Outcome, PendingMerge, PreviewStatus, TableStatus, Unresolved,
 };
-use tombolo_node::{Policy, Status};
+use tombolo_node::{Policy, PolicyParts, Status};
 use tombolo_server::http::view::ConflictsView;
 
 use crate::args::{ChoiceArgs, ConflictsArgs, PreviewArgs, ResolveArgs, TableArgs, UndoArgs};

@@ -149,7 +149,7 @@ pub fn revoke_leases(api: &Api, args: &RevokeArgs) -> Exit {
 #[cfg(test)]
 mod tests {
     use clap::{Args, Command};
-    use tombolo_node::Policy;
+    use tombolo_node::{Policy, PolicyParts};
 
     use crate::args::TableConfigArgs;
 

@@ -668,54 +668,6 @@ impl Policy {
         Policy::Lua(String::new()),
     ];
 
-    /// Returns the policy's name, its number in the protocol between nodes, and its description.
-    #[rustfmt::skip]
-    pub fn info(&self) -> PolicyInfo {
-        let (number, word, description) = match self {
-            Policy::LastWriterWins => (1, "last_writer_wins", "the later write or delete wins"),
-            Policy::Newest => (2, "newest", "the newest value wins"),
-            Policy::MergeOnly => (3, "merge_only", "all values are kept until the conflict is \
-                resolved"),
-            Policy::LastVersion(_) => (4, "last_version", "the greatest version wins"),
-            Policy::LastModified { .. } => (5, "last_modified", "the greatest version wins"),
-            Policy::Resolve(_) => (6, "resolve", "the resolver decides"),
-            Policy::Ignore => (7, "ignore", "an operator has to choose a side"),
-            Policy::LargerSideWins => (8, "larger_side_wins", "the larger side's value wins"),
-            Policy::Lua(_) => (9, "lua", "the function decides"),
-        };
-        PolicyInfo { word, number, description }
-    }
-
-    /// Arguments of the policy.
-    pub fn arguments(&self) -> Arguments {
-        let (first, per) = match self {
-            Policy::LastVersion(Versioned { field, per }) => (Some(field), Some(per)),
-            Policy::LastModified { per } => (None, Some(per)),
-            Policy::Resolve(name) | Policy::Lua(name) => (Some(name), None),
-            _ => (None, None),
-        };
-        Arguments { first: first.cloned(), per: per.cloned() }
-    }
-
-    /// Finds a policy by its wire number. The policy's arguments are empty.
-    pub fn numbered(number: u8) -> Option<Policy> {
-        Policy::ALL.into_iter().find(|policy| policy.info().number == number)
-    }
-
-    /// Replaces the arguments. Those that the policy does not have are ignored.
-    #[must_use]
-    pub fn with(self, arguments: Arguments) -> Policy {
-        let first = arguments.first.unwrap_or_default();
-        let per = arguments.per.flatten();
-        match self {
-            Policy::LastVersion(_) => Policy::LastVersion(Versioned { field: first, per }),
-            Policy::LastModified { .. } => Policy::LastModified { per },
-            Policy::Resolve(_) => Policy::Resolve(first),
-            Policy::Lua(_) => Policy::Lua(first),
-            other => other,
-        }
-    }
-
     /// Returns true if the policy keeps only the latest write of a key, and no siblings.
     pub fn is_last_writer_wins(&self) -> bool {
         *self == Policy::LastWriterWins
@@ -745,6 +697,68 @@ impl Policy {
                 per.as_deref()
             }
             _ => None,
+        }
+    }
+}
+
+/// Takes a [`Policy`] apart, and puts it together again, for the encoders of other crates. These
+/// methods are a trait so that they are not part of the stable API, which exports `Policy`.
+pub trait PolicyParts: Sized {
+    /// Returns the policy's name, its number in the protocol between nodes, and its description.
+    fn info(&self) -> PolicyInfo;
+
+    /// Returns the arguments of the policy.
+    fn arguments(&self) -> Arguments;
+
+    /// Finds a policy by its wire number. The policy's arguments are empty.
+    fn numbered(number: u8) -> Option<Self>;
+
+    /// Replaces the arguments. Those that the policy does not have are ignored.
+    #[must_use]
+    fn with(self, arguments: Arguments) -> Self;
+}
+
+impl PolicyParts for Policy {
+    #[rustfmt::skip]
+    fn info(&self) -> PolicyInfo {
+        let (number, word, description) = match self {
+            Policy::LastWriterWins => (1, "last_writer_wins", "the later write or delete wins"),
+            Policy::Newest => (2, "newest", "the newest value wins"),
+            Policy::MergeOnly => (3, "merge_only", "all values are kept until the conflict is \
+                resolved"),
+            Policy::LastVersion(_) => (4, "last_version", "the greatest version wins"),
+            Policy::LastModified { .. } => (5, "last_modified", "the greatest version wins"),
+            Policy::Resolve(_) => (6, "resolve", "the resolver decides"),
+            Policy::Ignore => (7, "ignore", "an operator has to choose a side"),
+            Policy::LargerSideWins => (8, "larger_side_wins", "the larger side's value wins"),
+            Policy::Lua(_) => (9, "lua", "the function decides"),
+        };
+        PolicyInfo { word, number, description }
+    }
+
+    fn arguments(&self) -> Arguments {
+        let (first, per) = match self {
+            Policy::LastVersion(Versioned { field, per }) => (Some(field), Some(per)),
+            Policy::LastModified { per } => (None, Some(per)),
+            Policy::Resolve(name) | Policy::Lua(name) => (Some(name), None),
+            _ => (None, None),
+        };
+        Arguments { first: first.cloned(), per: per.cloned() }
+    }
+
+    fn numbered(number: u8) -> Option<Policy> {
+        Policy::ALL.into_iter().find(|policy| policy.info().number == number)
+    }
+
+    fn with(self, arguments: Arguments) -> Policy {
+        let first = arguments.first.unwrap_or_default();
+        let per = arguments.per.flatten();
+        match self {
+            Policy::LastVersion(_) => Policy::LastVersion(Versioned { field: first, per }),
+            Policy::LastModified { .. } => Policy::LastModified { per },
+            Policy::Resolve(_) => Policy::Resolve(first),
+            Policy::Lua(_) => Policy::Lua(first),
+            other => other,
         }
     }
 }

@@ -91,7 +91,7 @@ pub use client_lease::{ClientLease, EntryLookup, ForgottenNode, LeaseId, LeaseNo
 pub use cluster_time::ClusterClock;
 pub use config::{
     Arguments, ConfigHistory, Consistency, Encoding, Evict, Kind, Merge, OwnerDown, PastConfig,
-    Policy, PolicyInfo, TableConfig, TableConfigError, Versioned,
+    Policy, PolicyInfo, PolicyParts, TableConfig, TableConfigError, Versioned,
 };
 pub use content::conflict::{
     Conflict, ConflictLog, Outcome, Resolution, ResolvableKey, Unresolved,

@@ -10,7 +10,7 @@ use tombolo_core::{Encoding, Kind, OwnerDown, Policy, TableConfig};
 /// The result of an operation in a transaction.
 pub(crate) type TxResult<T = ()> = Result<T, TransactionError>;
 
-/// The error of an operation in a [`Transaction`](crate::Transaction).
+/// The error of an operation on a key, such as an increment of a value that is not a number.
 ///
 /// After [`TooLarge`](Self::TooLarge), [`MemoryFull`](Self::MemoryFull) or
 /// [`Halted`](Self::Halted), an operation on several elements may be half done, so roll back or
@@ -80,8 +80,7 @@ pub enum TransactionError {
     )]
     Unresolved,
     /// The transaction is a clean-up of the records of a node that was down, and would have changed
-    /// a record which that node may have written since its return. See
-    /// [`Transaction::protect`](crate::Transaction::protect).
+    /// a record which that node may have written since its return.
     #[error(
         "the node that was down has returned, and may have written this key since, so the cleanup \
          must not change the key; skip it"

@@ -86,8 +86,8 @@ pub use table::write::{
 };
 pub use table::{PauseGuard, RawTable, TableInfo, Value};
 pub use tombolo_core::{
-    Consistency, Encoding, Evict, Kind, LeaseId, Merge, OwnerDown, Policy, Refused, TableConfig,
-    TableConfigError, TableConfigMismatch, UnknownWord, Versioned,
+    Consistency, Encoding, Evict, Kind, LeaseId, Merge, OwnerDown, Policy, PolicyParts, Refused,
+    TableConfig, TableConfigError, TableConfigMismatch, UnknownWord, Versioned,
 };
 pub use tombolo_data::{
     AtomicOp, AtomicResult, CollectionType, Edit, Element, Elements, End, Expect, Expiry, Order,
@@ -108,6 +108,6 @@ pub mod admin {
 
 /// Types for resolving conflicts between concurrent writes to one key.
 pub mod conflict {
-    pub use crate::callback::{Resolution, Resolver, Sibling, Version};
+    pub use crate::callback::{Number, Resolution, Resolver, Sibling, Timestamp, Version};
     pub use crate::table::admin::ResolveError;
 }

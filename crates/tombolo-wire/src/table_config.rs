@@ -12,7 +12,7 @@ use crate::write::{self, Tags};
 use std::time::Duration;
 use tombolo_core::{
     Arguments, ConfigHistory, Consistency, Encoding, Evict, Kind, Merge, OwnerDown, PastConfig,
-    Policy, TableConfig, is_full_name,
+    Policy, PolicyParts, TableConfig, is_full_name,
 };
 
 const KINDS: Tags<Kind> = &[(1, Kind::Set), (2, Kind::OrderedSet), (3, Kind::Bag)];

@@ -25,7 +25,7 @@ pub use tombolo_core::{
     Consistency, Encoding, Evict, Kind, Merge, OwnerDown, Policy, Refused, TableConfig,
     TableConfigError, TableConfigMismatch, UnknownWord, Versioned,
 };
-pub use tombolo_data::StreamId;
+pub use tombolo_data::{StreamId, StringsOnly, TransactionError};
 pub use tombolo_io::discovery;
 pub use tombolo_node::{
     Ack, AckTimeout, Acked, CreateError, Cursor, DumpError, EventStream, NodeEvent, NotReady,
@@ -45,7 +45,9 @@ pub use watch::{DatabaseWatch, TableWatch};
 /// [`Table::resolve`] resolves a conflict by hand, and [`Table::conflicts`] lists the values that
 /// merges have discarded.
 pub mod conflict {
-    pub use tombolo_node::conflict::{Resolution, ResolveError, Resolver, Sibling, Version};
+    pub use tombolo_node::conflict::{
+        Number, Resolution, ResolveError, Resolver, Sibling, Timestamp, Version,
+    };
 }
 
 /// A cluster inside one process, for testing your application against network partitions and

@@ -7,7 +7,7 @@ use crate::tidy::source::{code_of, words};
 use crate::tidy::{File, Violation, line_at};
 
 /// Largest number of exported names.
-const MAX_EXPORTED_NAMES: usize = 90;
+const MAX_EXPORTED_NAMES: usize = 94;
 
 const FOLDER: &str = "crates/tombolo/src/";
 

@@ -17,7 +17,7 @@
 pub(crate) mod events;
 pub(crate) mod policy;
 
-pub use crate::encoding::field::Scalar as Version;
+pub use crate::encoding::field::{Number, Scalar as Version, Timestamp};
 pub use tombolo_store::{Resolution, Resolver, Sibling};
 
 use crate::clock::{monotonic, monotonic_system_time};

@@ -16,8 +16,9 @@ use tombolo_core::{
     AtomicMessage, Chunk, ChunkKey, ChunkPage, ConfigHistory, Dot, DotSet, Dots, Dropped, Entry,
     Evict, ExecutedReply, ExecutedRequest, Following, Incarnation, JoinState, Kind, LeaderPriority,
     LiveSet, Merge, Message, Millis, NodeId, NodeInfo, OriginDigest, OriginalWrite, OwnerDown,
-    PastConfig, Policy, Refused, Reply, Request, RequestId, Route, SyncBegin, SyncBody, SyncEnd,
-    SyncPurpose, SyncRequest, TableConfig, TableId, Timestamp, VersionVector, Versioned, WriteMeta,
+    PastConfig, Policy, PolicyParts, Refused, Reply, Request, RequestId, Route, SyncBegin,
+    SyncBody, SyncEnd, SyncPurpose, SyncRequest, TableConfig, TableId, Timestamp, VersionVector,
+    Versioned, WriteMeta,
 };
 use tombolo_wire::{
     DumpPage, DumpPart, DumpRecord, DumpRequest, Frame, MAX_FRAME, decode_frame, encode_dump_part,

@@ -9,9 +9,9 @@ use tombolo_core::{
     Arguments, AtomicMessage, Chunk, ChunkKey, ConfigHistory, Consistency, DIGEST_PARTS, Dot,
     DotSet, Dots, Dropped, Encoding, Entry, Evict, ExecutedReply, ExecutedRequest, Following,
     Incarnation, JoinState, Kind, LATEST_START, LeaderPriority, LiveSet, Merge, Message, Millis,
-    NodeId, NodeInfo, OpRef, OriginDigest, OriginalWrite, OwnerDown, PastConfig, Policy, Refused,
-    Reply, Request, RequestId, RequestRef, Route, SyncBegin, SyncBody, SyncEnd, SyncPurpose,
-    SyncRequest, TableConfig, TableId, Timestamp, VersionVector, WriteMeta,
+    NodeId, NodeInfo, OpRef, OriginDigest, OriginalWrite, OwnerDown, PastConfig, Policy,
+    PolicyParts, Refused, Reply, Request, RequestId, RequestRef, Route, SyncBegin, SyncBody,
+    SyncEnd, SyncPurpose, SyncRequest, TableConfig, TableId, Timestamp, VersionVector, WriteMeta,
 };
 use tombolo_wire::hello::{
     ConnectionKind, Handshake, Hello, MAX_ACCEPTED, PROTOCOL, Refusal, Welcome,
