@@ -208,6 +208,12 @@ impl Overriding {
         self.peers.entry(peer).or_insert(seen);
     }
 
+    /// Returns true while the changes of some peer's side are being overwritten.
+    #[inline]
+    pub(super) fn is_running(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
     /// Forgets the state for `peer`, after all changes that only its side has were found.
     pub(super) fn end(&mut self, peer: Incarnation) {
         self.exclusive.clear();

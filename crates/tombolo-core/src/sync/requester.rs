@@ -360,6 +360,12 @@ impl Syncs {
         self.open.is_empty() && self.offers.is_empty()
     }
 
+    /// Returns true while this node overwrites the changes of the losing side of a partition.
+    #[inline]
+    pub fn is_overriding(&self) -> bool {
+        self.overriding.is_running()
+    }
+
     /// Makes a [resync](crate::Table::nodes_to_resync) with each of `nodes` due. A sync that is
     /// running already does not count.
     pub fn require_resyncs(&mut self, nodes: impl Iterator<Item = Incarnation>) {

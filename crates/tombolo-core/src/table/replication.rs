@@ -175,7 +175,7 @@ impl<S: Store> Table<S> {
             // example, the op comes from the leader of the other side, or it comes from another
             // site and is not forwarded to a peer that is still merging. This node's next write may
             // build on the op, so that write must name the op as a dependency (rule "Catching up").
-            if self.peers.has_merging_peers() {
+            if self.is_merging_sides() {
                 self.content.replica_mut().note_unrelayed();
             }
             self.content.merge_op(op);
@@ -576,7 +576,15 @@ impl<S: Store> Table<S> {
     /// no link to this node, or their merge has not ended.
     #[inline]
     pub fn lacks_nodes(&self) -> bool {
-        self.peers.has_merging_peers() || self.absent().next().is_some()
+        self.is_merging_sides() || self.absent().next().is_some()
+    }
+
+    /// Returns true if this node exchanges ops with a peer that may still follow another leader.
+    /// That is a merging peer, or a peer on a losing side whose changes this node is overwriting
+    /// before the merge begins.
+    #[inline]
+    fn is_merging_sides(&self) -> bool {
+        self.peers.has_merging_peers() || self.syncs.is_overriding()
     }
 
     /// Records whether this node is still merging with a linked peer after a partition. Such a peer
