@@ -27,7 +27,7 @@ pub struct Roster {
     /// Number of nodes, this node included.
     pub nodes: u16,
     /// The size of the cluster, which each new version of a counter shard records. It equals
-    /// `nodes`, but does not shrink while a node is expected to restart.
+    /// `nodes`, but does not shrink for a node that is expected to restart.
     pub size: u16,
     /// The number of nodes whose fate is known: the current nodes, plus the nodes that have left
     /// cleanly and are no longer expected to restart. If a shard records a larger size, a missing

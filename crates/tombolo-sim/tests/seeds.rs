@@ -445,8 +445,8 @@ fn a_write_may_free_hidden_records_in_the_step_in_which_their_owner_goes_down() 
     passes(25_303_398);
 }
 
-/// An operator has chosen the leader's side. The leader applies ops of the other side's leader while
-/// it is still overriding that side, and a third node gets the leader's next op first.
+/// An operator has chosen the leader's side. The leader applies ops of the other side's leader
+/// while it is still overriding that side, and a third node gets the leader's next op first.
 #[test]
 fn a_leader_names_the_ops_that_it_has_applied_while_overriding_another_side() {
     passes(25_320_235);

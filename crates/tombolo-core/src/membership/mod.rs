@@ -465,7 +465,7 @@ impl MembershipList {
         let nodes = count(may_run.len() + 1);
         let expects_restart = may_run.len() < self.others.len();
         may_run.extend(self.former.forgotten());
-        let size = if expects_restart { nodes.max(previous.size) } else { nodes };
+        let size = previous.size.clamp(nodes, count(self.others.len() + 1));
         let mut roster = Roster { may_run, nodes, size, accounted: nodes };
         if !expects_restart && !roster.has_forgotten() {
             roster.accounted = nodes.saturating_add(count(self.former.len()));

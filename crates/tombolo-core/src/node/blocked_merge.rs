@@ -243,6 +243,12 @@ impl BlockedMerges {
         self.get(peer, id).is_some_and(|blocked| blocked.stage != BlockStage::Overriding)
     }
 
+    /// Returns true while this node overrides the side of `peer`. The two nodes then exchange ops,
+    /// although the peer is not among those that replicate the table.
+    pub(super) fn is_overriding(&self, peer: Incarnation, id: TableId) -> bool {
+        self.get(peer, id).is_some_and(|blocked| blocked.stage == BlockStage::Overriding)
+    }
+
     pub(super) fn is_rehearsal(&self) -> bool {
         self.is_rehearsal
     }
@@ -370,8 +376,12 @@ impl<T: TableHost> MergeControl<'_, T> {
     /// Unblocks a peer, and starts replicating with it.
     fn unblock(&mut self, peer: Incarnation, id: TableId) {
         let Some(blocked) = self.blocked_merges.blocked.remove(&(id, peer)) else { return };
-        // A preview may be under way, and a table has only one sync with a peer at a time.
-        self.cx.catalog.with(id, |table| table.abandon(peer));
+        // A preview or an override may be under way, and a table has only one sync with a peer at a
+        // time.
+        self.cx.catalog.with(id, |table| {
+            table.abandon(peer);
+            table.cancel_override(peer);
+        });
         for ((table, _), other) in &mut self.blocked_merges.blocked {
             // Suppose that the sides {A} and {B, C} are merging, while A's merge with D stays
             // blocked. B and C must not count for the size of A's side against D, so record them in

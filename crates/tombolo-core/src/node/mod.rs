@@ -814,7 +814,7 @@ impl<T: TableHost> Node<T> {
     }
 
     fn stop_replicating(&mut self, peer: Incarnation, id: TableId) {
-        if self.replication[id].has_peer(peer) {
+        if self.replication[id].has_peer(peer) || self.blocked_merges.is_overriding(peer, id) {
             self.stop_sharing(peer, id);
         }
     }

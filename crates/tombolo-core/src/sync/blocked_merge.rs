@@ -220,7 +220,7 @@ impl Overriding {
         self.peers.remove(&peer);
     }
 
-    /// Forgets `peer`, whose link is gone.
+    /// Forgets `peer`, whose link is gone or whose side is no longer overridden.
     pub(super) fn forget(&mut self, peer: Incarnation) {
         self.peers.remove(&peer);
         if self.peers.is_empty() {

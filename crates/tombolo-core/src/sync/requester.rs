@@ -462,6 +462,11 @@ impl Syncs {
         self.open.remove(&peer);
     }
 
+    /// Forgets that the changes of the side of `peer` are being overwritten.
+    pub fn cancel_override(&mut self, peer: Incarnation) {
+        self.overriding.forget(peer);
+    }
+
     /// Abandons all open syncs.
     pub fn abandon_all(&mut self) {
         self.open.clear();

@@ -753,6 +753,11 @@ impl<S: Store> Table<S> {
         self.syncs.abandon(peer);
     }
 
+    /// Stops overwriting the changes of the side of `peer`, because the two sides now merge.
+    pub(crate) fn cancel_override(&mut self, peer: Incarnation) {
+        self.syncs.cancel_override(peer);
+    }
+
     /// Abandons a merge with `peer` if this table has meanwhile got all of its writes from
     /// elsewhere.
     pub(crate) fn abandon_if_redundant(&mut self, peer: Incarnation) {

@@ -184,7 +184,8 @@ impl World {
         // This comes first, because an owner may go down and lose its records in the same step.
         for process in alive.iter().copied() {
             let node = &self.procs[process].node;
-            if node.tables().pressure.get() > MemoryPressure::None {
+            let has_table = self.procs[process].with_table(table, |_| ()).is_some();
+            if has_table && node.tables().pressure.get() > MemoryPressure::None {
                 let up = node.liveness().up();
                 let down = self.by_incarnation.keys().filter(|owner| !up.contains(owner));
                 self.leases.down_under_pressure.extend(down.map(|owner| (process, *owner)));

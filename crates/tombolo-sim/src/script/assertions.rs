@@ -9,7 +9,7 @@ use crate::world::World;
 use tombolo_core::{Budget, TableId, TableView};
 
 /// The commands that test a state and change nothing.
-pub(super) const COMMANDS: [&str; 27] = [
+pub(super) const COMMANDS: [&str; 28] = [
     "expect",
     "siblings",
     "tombstones",
@@ -33,6 +33,7 @@ pub(super) const COMMANDS: [&str; 27] = [
     "known-peers",
     "other-side",
     "missing",
+    "lacks-nodes",
     "acked",
     "waiting",
     "catching-up",
@@ -102,6 +103,7 @@ fn check_on(world: &mut World, process: usize, args: &[&str]) -> Checked {
             let exceeded = Budget::ALL.into_iter().find(|budget| overruns.of(*budget) > 0);
             exceeded.map_or("-", Budget::name).to_string()
         }
+        "lacks-nodes" => of_table(world, process, |t| t.lacks_nodes()).to_string(),
         "hidden" => of_table(world, process, |t| t.hidden()).to_string(),
         _ => {
             let acked = of_table(world, process, |t| t.acked_by_all() >= t.last_written());

@@ -97,6 +97,7 @@
 //! | `links N COUNT`, `known-peers N COUNT` | tests the number of linked peers; of known ones |
 //! | `other-side N COUNT` | tests the number of linked nodes that N puts on another side |
 //! | `missing N COUNT` | tests the number of linked nodes with which the table is not synced yet |
+//! | `lacks-nodes N BOOL` | tests whether N believes that another side may have its own leader |
 //! | `acked N`, `waiting N` | tests that all links have acknowledged the last write of N, or not |
 //! | `fails COMMAND` | tests that a command is refused, or that its test fails |
 //! | `settle` | repairs all faults, lets the cluster settle, and checks the final invariants |

@@ -97,6 +97,21 @@ fn an_operator_chooses_a_side_and_the_other_is_in_the_conflict_log() {
 }
 
 #[test]
+fn the_sides_count_as_separate_until_an_override_has_ended_or_given_way_to_a_merge() {
+    for ending in ["", "approve 0"] {
+        split(
+            "policy=newest merge=manual",
+            &format!(
+                "wait 1000
+                 choose 0 \n lacks-nodes 0 true
+                 {ending}
+                 wait 600 \n lacks-nodes 0 false"
+            ),
+        );
+    }
+}
+
+#[test]
 fn the_smaller_side_yields_and_the_conflict_log_lists_what_it_lost() {
     split(
         "policy=larger_side_wins",

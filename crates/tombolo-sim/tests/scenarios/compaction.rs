@@ -145,8 +145,8 @@ fn the_shards_that_a_departed_node_has_are_compacted_once_it_is_forgotten() {
         &format!(
             "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
              send 0 INCRBY k0 1 \n {RESTART_0}
-             send 0 INCRBY k0 2 \n wait 40
-             goodbye 2 \n drain \n crash 2 \n {RESTART_0}
+             send 0 INCRBY k0 2 \n wait 40 \n crash 0 \n restart 0 \n link all
+             goodbye 2 \n drain \n crash 2 \n wait 300
              records 0 2
              forget 1 2 \n wait 300
              records 0 1
