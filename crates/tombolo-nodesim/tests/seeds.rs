@@ -43,6 +43,13 @@ fn a_new_table_does_not_wait_for_a_peer_that_froze_during_its_initial_sync() {
     digest(5_600_336);
 }
 
+/// In this seed, the disk of the Raft leader hangs while the leader has no link to one of the other
+/// two voters. Those two reach each other, and must elect a new leader.
+#[test]
+fn a_leader_whose_disk_hangs_makes_way_for_a_voter_that_it_cannot_reach() {
+    digest(7_510_379);
+}
+
 /// In these seeds, a small table changes its leader while a large table syncs over a thin link.
 #[test]
 fn no_client_waits_for_the_sync_of_another_table() {

@@ -280,10 +280,20 @@ impl Group {
     /// Returns the member ids of the linked nodes that are able to vote: each has a working disk,
     /// and is not leaving.
     pub(crate) fn eligible_peers(&self) -> BTreeSet<MemberId> {
+        self.peers_with_eligibility(true)
+    }
+
+    /// Returns the member ids of the linked nodes that have said that they are not able to vote.
+    pub(crate) fn ineligible_peers(&self) -> BTreeSet<MemberId> {
+        self.peers_with_eligibility(false)
+    }
+
+    fn peers_with_eligibility(&self, is_eligible: bool) -> BTreeSet<MemberId> {
         let peers = self.network.peers.lock();
         let hellos = peers.values().filter_map(|peer| peer.hello.as_ref());
-        let eligible = hellos.filter(|it| it.node_state.can_vote && !it.condition.wants_successor);
-        eligible.map(|hello| hello.node_state.member_id).collect()
+        let found = hellos
+            .filter(|it| (it.node_state.can_vote && !it.condition.wants_successor) == is_eligible);
+        found.map(|hello| hello.node_state.member_id).collect()
     }
 
     /// Makes the leader demote the node `name`, which is down, from voter to learner, even if no

@@ -814,10 +814,18 @@ impl Manager {
     }
 
     /// Stops this node from sending Raft requests while its disk hangs, provided that the other
-    /// voters are a majority. If this node is the leader, its heartbeats stop, so the others elect
-    /// a new leader.
+    /// voters may be a majority. If this node is the leader, its heartbeats stop, so the others
+    /// elect a new leader.
+    ///
+    /// A voter without a link to this node counts for that majority, because it may still reach the
+    /// other voters. Only the voters that have said that they cannot vote are left out.
     fn mute(&self, metrics: &Metrics, hangs: bool) {
-        let is_replaceable = || failure_tolerance(metrics, &self.group.eligible_peers()).is_some();
+        let is_replaceable = || {
+            let unable = self.group.ineligible_peers();
+            let may_vote = |it: &MemberId| *it != self.node_state.member_id && !unable.contains(it);
+            let others = metrics.membership_config.voter_ids().filter(may_vote).collect();
+            failure_tolerance(metrics, &others).is_some()
+        };
         self.group.network.is_muted.store(hangs && is_replaceable(), Relaxed);
     }
 
