@@ -452,6 +452,13 @@ fn a_leader_names_the_ops_that_it_has_applied_while_overriding_another_side() {
     passes(25_320_235);
 }
 
+/// Two nodes repeat a TTL record, and a resolution keeps one of the two equal versions. An eviction
+/// deletes that version, after its node has seen the other.
+#[test]
+fn an_eviction_ends_the_equal_ttl_updates_that_its_node_has_seen() {
+    passes(25_409_044);
+}
+
 /// The node is over its limit even without a range tombstone that the sync removes at its end.
 #[test]
 fn a_node_over_its_limit_may_use_the_memory_of_a_dropped_range_tombstone() {

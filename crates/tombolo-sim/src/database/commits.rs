@@ -447,7 +447,7 @@ impl World {
         // An eviction may delete a counter shard instead of resetting it. The shard may then come
         // back.
         self.note_freed(dots);
-        self.end_evicted_ttl_updates(dots);
+        self.end_evicted_ttl_updates(process, dots);
         self.record_commit(now, before, &evicted, dots);
         Ok(())
     }

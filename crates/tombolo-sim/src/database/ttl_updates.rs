@@ -54,15 +54,21 @@ impl World {
     /// these updates, and only a concurrent update has to bring the key back.
     ///
     /// A node sometimes writes a TTL record again without a change (rule "Expired collections").
-    /// Deleting such a repetition also ends the update that it has replaced.
-    pub(super) fn end_evicted_ttl_updates(&mut self, dots: &[Dot]) {
+    /// Deleting such a repetition also ends the update that it has replaced, and the equal updates
+    /// that `process` has seen.
+    pub(super) fn end_evicted_ttl_updates(&mut self, process: usize, dots: &[Dot]) {
         let mut deleted: Vec<Dot> =
             dots.iter().flat_map(|dot| &self.op(*dot).replaces).copied().collect();
+        let updates = self.clients.ttl_updates.iter().map(|it| it.dot);
+        let seen: Vec<Dot> =
+            updates.filter(|dot| self.procs[process].has(self.database(), *dot)).collect();
         let mut ended = BTreeSet::new();
         while let Some(dot) = deleted.pop() {
             let op = self.op(dot);
             if ended.insert(dot) && ttl_record_in(op).is_some() {
-                deleted.extend(op.replaces.iter().filter(|old| self.op(**old).value == op.value));
+                let is_equal = |it: &Op| it.key == op.key && it.value == op.value;
+                deleted
+                    .extend(op.replaces.iter().chain(&seen).filter(|it| is_equal(self.op(**it))));
             }
         }
         self.clients.ttl_updates.retain(|ttl_update| !ended.contains(&ttl_update.dot));
