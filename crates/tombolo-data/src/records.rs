@@ -316,6 +316,11 @@ pub trait Collection: Any + Send + Sync {
     /// element.
     fn oldest(&self) -> Option<Millis>;
 
+    /// Returns the write time of the first record that this node has stored in the collection, even
+    /// if that record has been overwritten or deleted since. Unlike the creation time in a TTL
+    /// record, this time is not replicated, and may belong to an earlier collection under the key.
+    fn first_written(&self) -> Option<Millis>;
+
     /// Returns the type that readers see: the first [`CollectionType`] that has elements.
     fn of(&self) -> Option<CollectionType>;
 

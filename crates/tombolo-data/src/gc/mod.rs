@@ -952,10 +952,13 @@ impl KeyVisit<'_, '_, '_> {
 
     /// Returns true if a node that is down, cut off or lagging may know the collection, because the
     /// collection was created before the last contact with that node.
+    ///
+    /// The creation time in the TTL record is not enough to tell. If a client has overwritten all
+    /// elements before it set the first TTL, that time is the time of the overwrite.
     fn is_known(&self) -> bool {
         let Some(absence) = &self.cluster.absence else { return false };
         let creation_time = self.cluster.creation_time(self.found.key());
-        creation_time.is_some_and(|creation_time| creation_time <= absence.since)
+        creation_time.into_iter().chain(self.found.first_written()).any(|at| at <= absence.since)
     }
 }
 

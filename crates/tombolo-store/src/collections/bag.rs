@@ -753,6 +753,10 @@ impl Collection for BagObjects {
         None
     }
 
+    fn first_written(&self) -> Option<Millis> {
+        None
+    }
+
     fn expired(&self, _: Millis) -> usize {
         0
     }

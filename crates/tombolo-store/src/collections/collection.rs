@@ -411,6 +411,11 @@ impl data::Collection for Collection {
         self.large().map_or_else(in_page, LargeCollection::oldest)
     }
 
+    fn first_written(&self) -> Option<Millis> {
+        let of_small = || SmallCollection::of(&self.record).first_written();
+        self.large().map_or_else(of_small, LargeCollection::first_written)
+    }
+
     fn of(&self) -> Option<CollectionType> {
         self.visible_type.map(|(of, _)| of)
     }

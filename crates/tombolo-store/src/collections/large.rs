@@ -74,6 +74,8 @@ pub(crate) struct LargeCollection {
     /// A lower bound for the write times of the elements, including the expired ones. Removing an
     /// element does not raise it.
     oldest: Millis,
+    /// The time of the first record of the small collection from which this one was converted.
+    first_written_as_small: Option<Millis>,
     /// An upper bound for the write times of the elements, including the expired ones. Removing an
     /// element does not lower it.
     newest: Millis,
@@ -122,6 +124,17 @@ impl LargeCollection {
     /// Returns a lower bound for the write times of the elements, or `None` if there never was one.
     pub(super) fn oldest(&self) -> Option<Millis> {
         Some(self.oldest).filter(|oldest| oldest.0 < u64::MAX)
+    }
+
+    /// The time of the first record that this node has stored in the collection, even if that
+    /// record has been overwritten since.
+    pub(super) fn first_written(&self) -> Option<Millis> {
+        self.oldest().into_iter().chain(self.first_written_as_small).min()
+    }
+
+    /// Notes that the collection was converted from a small one that began at `first_written`.
+    pub(super) fn inherit_age(&mut self, first_written: Option<Millis>) {
+        self.first_written_as_small = first_written;
     }
 
     /// Returns an upper bound for the write times of the elements.
@@ -630,6 +643,7 @@ impl Default for LargeCollection {
             ttl_record: None,
             cutoff: Millis(0),
             oldest: Millis(u64::MAX),
+            first_written_as_small: None,
             newest: Millis(0),
             tally: OriginTally::default(),
             tombstone_range: None,

@@ -10,7 +10,8 @@
 //!
 //! Both pages count their dots and timestamps from the *anchor* in the record's header. Readers use
 //! the pages directly. [`edit`] changes one row of a page, in place if nobody else has the record.
-//! For example, `INCR c` overwrites the few bytes of the counter's only row.
+//! For example, `INCR c` overwrites the few bytes of the counter's only row. No edit changes the
+//! anchor's timestamp, so it also says since when this node has the collection.
 //!
 //! Invariant: the elements have one type, were all written before the *deadline* (the collection's
 //! expiry time), and fit into [`MAX_PAGE_BYTES`] ([`MAX_SET_PAGE_BYTES`] for a set). A change that
@@ -247,6 +248,12 @@ impl<'a> SmallCollection<'a> {
         Some(times)
     }
 
+    /// The time of the first record that this node has stored in the collection, even if that
+    /// record has been overwritten since. `None` if the collection is empty.
+    pub(super) fn first_written(self) -> Option<Millis> {
+        Some(self.anchor.millis()).filter(|_| !self.is_empty())
+    }
+
     /// Converts the collection to the form of a large one.
     pub(super) fn to_large(self) -> LargeCollection {
         let regular_kind = self.element_type().filter(|_| self.irregular() == 0).map(PageKind::Of);
@@ -265,6 +272,7 @@ impl<'a> SmallCollection<'a> {
         for rows in self.all().filter(|rows| Some(rows.kind) != regular_kind) {
             self.page(rows.kind).all().for_each(&mut add);
         }
+        large.inherit_age(self.first_written());
         large
     }
 
@@ -294,23 +302,19 @@ impl<'a> SmallCollection<'a> {
             [first, rest @ ..] if first.kind == PageKind::TtlRecord => (Some(first), rest),
             all => (None, all),
         };
-        let mut record = match others {
-            [] => None,
-            [segment] => {
-                let leaf = segment
-                    .tree
-                    .only_leaf()
-                    .filter(|leaf| leaf.value().len() <= MAX_PAGE_BYTES / 2);
-                let (leaf, of) = leaf.zip(segment.element_type()).ok_or(NeedsLarge)?;
-                Some(Record::packed(
-                    key,
-                    *leaf.anchor(),
-                    &[of as u8 | HAS_VISIBLE, 0],
-                    &[leaf.value()],
-                ))
-            }
+        let segment = match others {
+            [] => return SmallCollection::of_rows(key, large),
+            [segment] => segment,
             _ => return Err(NeedsLarge),
         };
+        let leaf = segment.tree.only_leaf().filter(|leaf| leaf.value().len() <= MAX_PAGE_BYTES / 2);
+        let (leaf, of) = leaf.zip(segment.element_type()).ok_or(NeedsLarge)?;
+        // The leaf can be copied only with its anchor, which must tell the collection's age.
+        if large.first_written().is_some_and(|first| first < leaf.anchor().millis()) {
+            return SmallCollection::of_rows(key, large);
+        }
+        let head = [of as u8 | HAS_VISIBLE, 0];
+        let mut record = Some(Record::packed(key, *leaf.anchor(), &head, &[leaf.value()]));
         for stored in ttl_records.iter().flat_map(|segment| segment.rows().records(key)) {
             edit(&mut record, stored.key(), &mut Removal::These(&[]), Some(stored.entry()))?;
         }
@@ -318,14 +322,19 @@ impl<'a> SmallCollection<'a> {
     }
 
     /// Converts `large` back to a small collection if it has at most [`MAX_IRREGULAR`] elements,
-    /// even if some have expired. Unlike [`SmallCollection::of_large`], this adds the rows one by
-    /// one, which is too slow to try after every write.
+    /// even if some have expired. Unlike the check of [`SmallCollection::of_large`], this is too
+    /// slow to try after every write.
     pub(super) fn of_few_elements(key: &[u8], large: &LargeCollection) -> Option<Record> {
         let of_elements =
             large.segments().iter().filter(|segment| segment.kind != PageKind::TtlRecord);
         if of_elements.map(|segment| segment.rows().len()).sum::<usize>() > MAX_IRREGULAR {
             return None;
         }
+        SmallCollection::of_rows(key, large).ok().flatten()
+    }
+
+    /// Converts `large` to a small collection by adding its rows one by one.
+    fn of_rows(key: &[u8], large: &LargeCollection) -> Result<Option<Record>, NeedsLarge> {
         let mut record = None;
         let elements =
             large.segments().iter().flat_map(|segment| segment.rows().all(|element| element));
@@ -333,9 +342,15 @@ impl<'a> SmallCollection<'a> {
         // are in another segment, and are added from there.
         for row in elements.flat_map(|element| element.rows()).filter(|row| !row.is_derived()) {
             let stored = row.record(key);
-            edit(&mut record, stored.key(), &mut Removal::These(&[]), Some(stored.entry())).ok()?;
+            let (subkey, version) = (stored.key(), stored.entry());
+            if record.is_some() {
+                edit(&mut record, subkey, &mut Removal::These(&[]), Some(version))?;
+            } else {
+                let anchor = Anchor::of(&version).not_after(large.first_written());
+                record = Some(create_at(anchor, subkey, &version)?);
+            }
         }
-        record
+        Ok(record)
     }
 
     /// Computes the [`HAS_VISIBLE`] bit after an edit, for a collection that has elements. Fails if
@@ -651,12 +666,17 @@ fn write_siblings(
 }
 
 /// Creates a small collection whose only content is the version `new` of the record `subkey`.
-#[inline(never)]
+#[inline]
 pub(super) fn create(subkey: Subkey<'_>, new: &EntryRef<'_>) -> Result<Record, NeedsLarge> {
+    create_at(Anchor::of(new), subkey, new)
+}
+
+/// Like [`create`], with an anchor of the caller's choice.
+#[inline(never)]
+fn create_at(anchor: Anchor, subkey: Subkey<'_>, new: &EntryRef<'_>) -> Result<Record, NeedsLarge> {
     if !may_be_small(subkey, Some(new)) {
         return Err(NeedsLarge);
     }
-    let anchor = Anchor::of(new);
     let versions = std::slice::from_ref(new);
     RecordChange::new(&RecordAddress::of(subkey), versions).with_page(&anchor, |page| {
         let length: usize = page.iter().map(|piece| piece.len()).sum();

@@ -147,11 +147,14 @@ fn edit_as(
         }
         return Ok(());
     };
-    // If the page has only this row, as most counters do, make the new version the page's anchor.
-    // The row stores its dot and timestamp as distances from the anchor, so it stays short however
-    // often it is overwritten.
+    // If the page has only this row, as most counters do, move the anchor to the new dot. The row
+    // stores its dot as a distance from the anchor, so it stays short however often it is
+    // overwritten. The anchor keeps its timestamp, which tells the age of a small collection.
     let is_only_row = page.len == 1 && placement.owns_anchor;
-    let anchor = if is_only_row { Anchor::of(new) } else { *page.bases.anchor };
+    let mut anchor = *page.bases.anchor;
+    if is_only_row {
+        anchor = Anchor { timestamp: anchor.timestamp, ..Anchor::of(new) };
+    }
     let keeps_marks = new.meta.owner == owner && is_usual(page.bases.anchor.origin, change, new);
     let shard_base = old.shard_base();
     let value = match new.value {

@@ -37,6 +37,12 @@ impl Anchor {
         Anchor { seq: version.dot.seq, timestamp: version.timestamp, origin: version.dot.origin }
     }
 
+    /// Returns this anchor, with its timestamp moved back to `time` if that is earlier.
+    pub(crate) fn not_after(self, time: Option<Millis>) -> Anchor {
+        let earlier = time.filter(|time| *time < self.millis());
+        Anchor { timestamp: earlier.map_or(self.timestamp, |it| Timestamp(it.0 << 16)), ..self }
+    }
+
     #[inline]
     pub(crate) fn millis(self) -> Millis {
         self.timestamp.millis()
