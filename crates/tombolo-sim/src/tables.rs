@@ -15,10 +15,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use tombolo_core::{
     ConfigHistory, Dot, Evict, Incarnation, LeaseId, MemoryUse, Millis, NewTable, OpRef, OwnerDown,
-    Table, TableConfig, TableHost, TableId, TableLimits, Timestamp, VersionVector, WriteMeta,
+    Store, Table, TableConfig, TableHost, TableId, TableLimits, Timestamp, VersionVector,
+    WriteMeta,
 };
+use tombolo_data::encoding::Subkey;
 use tombolo_data::{Keyspace, MemoryPressure, Outbox, TableRules, Writer};
 use tombolo_store::Reader;
+
+/// The bytes of a record in the production store, besides its key and value.
+const RECORD_HEADER_BYTES: usize = 36;
 
 /// A table of the production core.
 pub type SimTable = Table<SimStore>;
@@ -131,6 +136,21 @@ struct HostedTable {
     table: SimTable,
     keyspace: Keyspace,
     reader: Reader,
+}
+
+impl HostedTable {
+    /// Returns the memory of the table's records. A real node measures its heap, which includes the
+    /// tombstones of strings. [`Reader::bytes`] leaves those out, so they are added here.
+    fn bytes(&self) -> usize {
+        let mut bytes = self.reader.bytes();
+        if self.table.tombstones() > 0 {
+            self.table.store().walk_all(&mut |key, entry| {
+                let is_string_tombstone = entry.value.is_none() && Subkey::parse(key).is_none();
+                bytes += if is_string_tombstone { RECORD_HEADER_BYTES + key.len() } else { 0 };
+            });
+        }
+        bytes
+    }
 }
 
 /// The tables of one process. The node accesses them through [`TableHost`].
@@ -318,7 +338,7 @@ impl TableHost for SimTables {
 
     fn memory(&self) -> Option<MemoryUse> {
         let limit = self.limit.get()?;
-        let used = self.tables.borrow().values().map(|it| it.reader.bytes() as u64).sum();
+        let used = self.tables.borrow().values().map(|it| it.bytes() as u64).sum();
         Some(MemoryUse { used, limit })
     }
 

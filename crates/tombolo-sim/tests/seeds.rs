@@ -478,3 +478,17 @@ fn a_record_of_a_forgotten_lease_makes_older_grants_count_as_late() {
 fn a_late_commit_does_not_change_an_expired_key_under_watch() {
     passes(24_800_964);
 }
+
+/// During a partition, one side overwrites all elements of an old sorted set, and then gives the
+/// set its first TTL. The other side sets a longer TTL, and so needs the expired elements.
+#[test]
+fn a_key_keeps_its_age_when_all_its_elements_are_overwritten() {
+    passes(25_468_536);
+}
+
+/// A sync replaces a tombstone by a value, on a node that is over its limit. The value takes the
+/// memory of the tombstone, so the simulator must count that memory.
+#[test]
+fn a_value_may_take_the_memory_of_a_tombstone() {
+    passes(25_484_301);
+}
