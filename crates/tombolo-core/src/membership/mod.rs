@@ -164,6 +164,15 @@ impl MembershipList {
         awaited.map(|entry| entry.node.id.incarnation()).collect()
     }
 
+    /// Returns the other nodes that still report a link to a node that has left. They may yet
+    /// receive the last writes of that node.
+    pub(crate) fn linked_to_leaving(&self) -> BTreeSet<Incarnation> {
+        let nodes = || self.others.values().map(|entry| &entry.node);
+        let leaving: Vec<_> = nodes().filter(|it| it.left).map(|it| it.id.incarnation()).collect();
+        let is_linked = |node: &&NodeInfo| leaving.iter().any(|it| node.linked_to.contains(it));
+        nodes().filter(|it| !it.left).filter(is_linked).map(|it| it.id.incarnation()).collect()
+    }
+
     /// Returns true if there is any other node, or was one.
     pub fn had_others(&self) -> bool {
         !self.others.is_empty() || !self.former.is_empty()

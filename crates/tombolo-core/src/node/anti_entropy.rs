@@ -43,8 +43,9 @@
 //!
 //! So A cancels a large first sync if another running merge brings nearly the same writes, and is
 //! not much slower. The other merge is the *source* of the cancelled sync. A requests the cancelled
-//! sync again once the source has delivered all entries, has broken off, or is unresponsive. The
-//! second response leaves out everything that A has received meanwhile, so it is usually tiny.
+//! sync again once it has stored the source's records, or once the source has broken off, waits for
+//! ops, or is unresponsive. The second response leaves out everything that A has stored meanwhile,
+//! so it is usually tiny.
 //!
 //! Invariant: a sync is cancelled at most once before it completes, so it cannot starve.
 //!

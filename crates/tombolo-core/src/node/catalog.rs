@@ -104,6 +104,8 @@ pub(super) struct Catalog<T> {
     dropped: BTreeMap<String, u32>,
     /// The other nodes that a write must reach to become stable, as last passed to the tables.
     awaited: BTreeSet<Incarnation>,
+    /// The nodes that report a link to a node that has left, as the tables know them.
+    linked_to_leaving: BTreeSet<Incarnation>,
     roster: Arc<Roster>,
 }
 
@@ -122,6 +124,7 @@ impl<T: TableHost> Catalog<T> {
             tables: BTreeMap::new(),
             dropped: BTreeMap::new(),
             awaited: BTreeSet::new(),
+            linked_to_leaving: BTreeSet::new(),
             roster: Arc::default(),
         }
     }
@@ -191,6 +194,7 @@ impl<T: TableHost> Catalog<T> {
         self.host.create(NewTable { id, name, generation, config, history });
         self.host.with(id, |table| {
             table.set_nodes(self.awaited.clone());
+            table.set_linked_to_leaving(&self.linked_to_leaving);
             table.set_roster(Arc::clone(&self.roster));
         });
         let entry = CatalogEntry {
@@ -264,6 +268,14 @@ impl<T: TableHost> Catalog<T> {
         self.awaited.clone_from(awaited);
         self.ids().for_each(|id| self.with(id, |table| table.set_nodes(awaited.clone())));
         true
+    }
+
+    /// Tells all tables which other nodes still report a link to a node that has left.
+    pub(super) fn set_linked_to_leaving(&mut self, nodes: BTreeSet<Incarnation>) {
+        if nodes != self.linked_to_leaving {
+            self.ids().for_each(|id| self.with(id, |table| table.set_linked_to_leaving(&nodes)));
+            self.linked_to_leaving = nodes;
+        }
     }
 
     /// Gives the tables the [`Roster`], if it has changed. The roster says which processes may

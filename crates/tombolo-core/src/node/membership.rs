@@ -227,6 +227,7 @@ impl Membership {
         if cx.catalog.set_nodes(&awaited) {
             replication.keep_nodes(&awaited);
         }
+        cx.catalog.set_linked_to_leaving(cx.nodes.linked_to_leaving());
         self.update_liveness(cx, now);
     }
 

@@ -138,6 +138,12 @@ impl MergeSink {
         &self.high_water_mark
     }
 
+    /// Returns true if buffered records will be merged as soon as the search for dead versions is
+    /// over. That is false once the merge waits for ops instead.
+    pub(super) fn is_about_to_merge(&self) -> bool {
+        !self.waiting.is_empty() && !self.has_ended
+    }
+
     /// Turns this merge into a measurement of the memory that it would need, because it may not
     /// fit. The buffered chunks are included in the measurement.
     pub(super) fn estimate<S: Store>(&self, replica: &Replica<S>) -> SizeEstimate {

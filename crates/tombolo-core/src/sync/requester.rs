@@ -420,6 +420,14 @@ impl Syncs {
         open.seen.as_ref().filter(|_| open.goal == SyncGoal::Merge && open.removals.is_none())
     }
 
+    /// Returns true if the merge with `peer` will add further records without anybody else's help:
+    /// its response is still arriving, or is buffered and about to be merged.
+    pub(crate) fn is_bringing_records(&self, peer: Incarnation) -> bool {
+        let has_buffered =
+            |open: &OpenSync| matches!(&open.sink, Sink::Merge(merge) if merge.is_about_to_merge());
+        self.merging_writes(peer).is_some() || self.open.get(&peer).is_some_and(has_buffered)
+    }
+
     /// Returns another peer whose running sync makes the sync `session` with `peer` redundant.
     /// Returns `None` if `session` has fewer than `min_entries` versions left to receive.
     pub(crate) fn find_source(

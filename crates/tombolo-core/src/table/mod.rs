@@ -100,6 +100,8 @@ pub struct Table<S> {
     waiting_ops: WaitingOps,
     stability: Stability,
     roster: Arc<Roster>,
+    /// The other nodes that still report a link to a node that has left the membership.
+    linked_to_leaving: BTreeSet<Incarnation>,
     role: LeaderRole,
     syncs: Syncs,
     responses: Responses,
@@ -215,6 +217,7 @@ impl<S: Store> Table<S> {
             waiting_ops: WaitingOps::default(),
             stability: Stability::default(),
             roster: Arc::default(),
+            linked_to_leaving: BTreeSet::new(),
             role: LeaderRole::default(),
             syncs: Syncs::default(),
             responses: Responses::default(),

@@ -545,6 +545,14 @@ impl<S: Store> Table<S> {
         }
     }
 
+    /// Sets the other nodes that still report a link to a node that has left. Once such a link is
+    /// closed, a [resync](Table::nodes_to_resync) fetches what has arrived on it.
+    pub(crate) fn set_linked_to_leaving(&mut self, nodes: &BTreeSet<Incarnation>) {
+        let closed = self.linked_to_leaving.difference(nodes).copied();
+        self.syncs.require_resyncs(closed.filter(|node| self.stability.nodes().contains(node)));
+        self.linked_to_leaving.clone_from(nodes);
+    }
+
     /// The other nodes of the cluster.
     pub fn nodes(&self) -> &BTreeSet<Incarnation> {
         self.stability.nodes()
@@ -766,9 +774,10 @@ impl<S: Store> Table<S> {
         }
     }
 
-    /// Returns true if the response to a merge with `peer` has begun, and has not ended.
+    /// Returns true if the response to a merge with `peer` has begun, and its records are still
+    /// arriving, or are buffered and about to be merged.
     pub(crate) fn is_receiving_from(&self, peer: Incarnation) -> bool {
-        self.syncs.merging_writes(peer).is_some()
+        self.syncs.is_bringing_records(peer)
     }
 
     /// Returns another peer whose running sync makes the sync `session` with `peer` redundant, if
@@ -919,18 +928,20 @@ impl<S: Store> Table<S> {
         self.syncs.nodes_to_resync()
     }
 
-    /// Returns true if a linked peer is not in the membership. That is normally a node which is
-    /// shutting down. Stability no longer waits for that peer, but its last writes may still be on
+    /// Returns true if a process that is not in the membership has a link to this node, or if a
+    /// node that has left has a link to one of this node's peers. That is normally a node which is
+    /// shutting down. Stability no longer waits for that node, but its last writes may still be on
     /// their way.
     pub fn has_leaving_peer(&self) -> bool {
-        self.peers.iter().any(|(peer, _)| !self.nodes().contains(&peer))
+        let mut peers = self.peers.iter().map(|(peer, _)| peer);
+        peers.any(|peer| !self.nodes().contains(&peer) || self.linked_to_leaving.contains(&peer))
     }
 
     /// Schedules the [resyncs](Table::nodes_to_resync) that are due with linked nodes, except where
     /// a sync is running. Call this regularly while the table has garbage. A table without garbage
     /// needs no resyncs.
     pub fn schedule_resyncs(&mut self) {
-        // All resyncs become due again when the leaving peer closes its link.
+        // A resync that began now would be due again when the leaving node closes its links.
         if self.has_leaving_peer() {
             return;
         }

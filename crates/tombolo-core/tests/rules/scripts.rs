@@ -22,6 +22,7 @@ scripts! {
     a_broken_link_in_the_middle_of_a_sync,
     a_delete_becomes_stable,
     an_initial_sync_in_parts,
+    a_duplicate_sync_is_cancelled,
     a_first_sync_cut_off,
     a_blocked_merge_is_approved,
     a_hidden_owner,

@@ -819,6 +819,20 @@ fn a_reset_waits_for_the_last_increment_of_a_node_that_shuts_down() {
     );
 }
 
+/// Node 0 has no link to node 1, whose last increment is still on its way to node 2.
+#[test]
+fn a_reset_waits_while_a_node_that_shuts_down_is_linked_to_a_peer() {
+    scenario(
+        3,
+        "database consistency=zonal \n sites 3 \n start all \n wait 60 \n link all \n wait 300
+         send 0 SET k1 a \n send 1 INCRBY k0 100 \n wait 60
+         cut 0 1 \n unlink 0 1
+         delay 1 2 ops 400 \n send 1 INCRBY k0 1 \n send 0 DEL k0
+         goodbye 1 \n drain \n delay 1 2 messages 400 \n wait 600 \n crash 1
+         settle \n read 0 GET k0 = 1",
+    );
+}
+
 #[test]
 fn a_ttl_record_waits_for_the_sync_from_a_node_that_shuts_down() {
     scenario(

@@ -7,6 +7,7 @@
 //!
 //! - `start a [knows b c]`: starts a process named `a`, whose discovery finds `b` and `c`.
 //! - `stepwise a`: tables that `a` creates later apply each chunk of a sync as it arrives.
+//! - `small-chunks a`: tables that `a` creates later send one record in each chunk of a sync.
 //! - `declare a players [policy=newest ttl=500]`: an application creates the table on `a`.
 //! - `alter a players policy=newest`: an operator alters the table on `a`.
 //! - `approve a players`, `choose a players`: an operator approves a blocked merge, or chooses

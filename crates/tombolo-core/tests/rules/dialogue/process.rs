@@ -115,6 +115,11 @@ impl Process {
         self.node.tables().limits.set(TableLimits { one_step_bytes: 0, ..TableLimits::default() });
     }
 
+    /// Makes the tables that are created later send one record in each chunk of a sync.
+    pub fn make_chunks_small(&self) {
+        self.node.tables().limits.set(TableLimits { chunk_bytes: 1, ..TableLimits::default() });
+    }
+
     /// Returns the ids of this process's tables.
     pub fn tables(&self) -> Vec<TableId> {
         self.node.tables().tables.borrow().keys().copied().collect()

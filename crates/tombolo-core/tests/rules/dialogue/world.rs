@@ -48,6 +48,7 @@ impl World {
             ["start", name] => self.start(name, &[]),
             ["start", name, "knows", ref peers @ ..] => self.start(name, peers),
             ["stepwise", name] => self.node(name).make_stepwise(),
+            ["small-chunks", name] => self.node(name).make_chunks_small(),
             ["declare", name, table, ref how @ ..] => self.declare(name, table, parse_config(how)),
             ["alter", name, table, ref how @ ..] => self.alter(name, table, parse_config(how)),
             ["approve", name, table] => self.decide(name, |now, node| node.approve(now, table)),
