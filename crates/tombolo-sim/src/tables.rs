@@ -18,8 +18,7 @@ use tombolo_core::{
     Store, Table, TableConfig, TableHost, TableId, TableLimits, Timestamp, VersionVector,
     WriteMeta,
 };
-use tombolo_data::encoding::Subkey;
-use tombolo_data::{Keyspace, MemoryPressure, Outbox, TableRules, Writer};
+use tombolo_data::{Aspect, Keyspace, MemoryPressure, Outbox, Subject, TableRules, Writer};
 use tombolo_store::Reader;
 
 /// The bytes of a record in the production store, besides its key and value.
@@ -145,7 +144,8 @@ impl HostedTable {
         let mut bytes = self.reader.bytes();
         if self.table.tombstones() > 0 {
             self.table.store().walk_all(&mut |key, entry| {
-                let is_string_tombstone = entry.value.is_none() && Subkey::parse(key).is_none();
+                let is_string_tombstone =
+                    entry.value.is_none() && matches!(Subject::of(key).aspect, Aspect::String);
                 bytes += if is_string_tombstone { RECORD_HEADER_BYTES + key.len() } else { 0 };
             });
         }

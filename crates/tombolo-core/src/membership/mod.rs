@@ -168,8 +168,9 @@ impl MembershipList {
     /// receive the last writes of that node.
     pub(crate) fn linked_to_leaving(&self) -> BTreeSet<Incarnation> {
         let nodes = || self.others.values().map(|entry| &entry.node);
-        let leaving: Vec<_> = nodes().filter(|it| it.left).map(|it| it.id.incarnation()).collect();
-        let is_linked = |node: &&NodeInfo| leaving.iter().any(|it| node.linked_to.contains(it));
+        let listed = nodes().filter(|it| it.left).map(|it| it.id.incarnation());
+        let left: BTreeSet<_> = listed.chain(self.former.left()).collect();
+        let is_linked = |node: &&NodeInfo| node.linked_to.iter().any(|it| left.contains(it));
         nodes().filter(|it| !it.left).filter(is_linked).map(|it| it.id.incarnation()).collect()
     }
 
@@ -585,9 +586,17 @@ impl FormerNodes {
     /// The processes that were removed from the membership list without leaving cleanly. They may
     /// still be running behind a partition.
     fn forgotten(&self) -> impl Iterator<Item = Incarnation> {
-        let forgotten = self.nodes.iter().filter(|(_, end)| !end.left);
-        forgotten
-            .map(|(name, end)| NodeId { name: name.clone(), started: end.started }.incarnation())
+        self.processes(false)
+    }
+
+    /// The processes that have left cleanly.
+    fn left(&self) -> impl Iterator<Item = Incarnation> {
+        self.processes(true)
+    }
+
+    fn processes(&self, left: bool) -> impl Iterator<Item = Incarnation> {
+        let chosen = self.nodes.iter().filter(move |(_, end)| end.left == left);
+        chosen.map(|(name, end)| NodeId { name: name.clone(), started: end.started }.incarnation())
     }
 
     /// The newest process called `name`, if that process has left or was forgotten.

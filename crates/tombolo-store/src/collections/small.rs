@@ -49,6 +49,9 @@ const MAX_PAGE_BYTES: usize = 2_048;
 /// no lookup in a set has to scan all members.
 const MAX_SET_PAGE_BYTES: usize = 8_192;
 
+/// The approximate bytes that a row gains if its timestamp is far from the anchor.
+const DISTANT_VERSION_BYTES: usize = 8;
+
 /// Maximum number of elements in a small collection that readers may have to unpack, because it has
 /// [irregular versions](irregular_versions), or because only some of its elements have expired. It
 /// is also the maximum number of irregular versions.
@@ -309,9 +312,12 @@ impl<'a> SmallCollection<'a> {
         };
         let leaf = segment.tree.only_leaf().filter(|leaf| leaf.value().len() <= MAX_PAGE_BYTES / 2);
         let (leaf, of) = leaf.zip(segment.element_type()).ok_or(NeedsLarge)?;
-        // The leaf can be copied only with its anchor, which must tell the collection's age.
+        // The leaf can be copied only with its anchor, which must tell the collection's age. Rows
+        // that count from an earlier anchor are longer.
         if large.first_written().is_some_and(|first| first < leaf.anchor().millis()) {
-            return SmallCollection::of_rows(key, large);
+            let length = leaf.value().len() + segment.tree.len() * DISTANT_VERSION_BYTES;
+            let fits = length <= MAX_PAGE_BYTES / 2;
+            return if fits { SmallCollection::of_rows(key, large) } else { Err(NeedsLarge) };
         }
         let head = [of as u8 | HAS_VISIBLE, 0];
         let mut record = Some(Record::packed(key, *leaf.anchor(), &head, &[leaf.value()]));
@@ -336,17 +342,23 @@ impl<'a> SmallCollection<'a> {
     /// Converts `large` to a small collection by adding its rows one by one.
     fn of_rows(key: &[u8], large: &LargeCollection) -> Result<Option<Record>, NeedsLarge> {
         let mut record = None;
+        // The first row may be the TTL record. The dots of the elements are closer to their leaf's.
+        let of_elements = large.segments().iter().find(|it| it.element_type().is_some());
+        let leaf = of_elements.and_then(|segment| segment.tree.only_leaf());
+        let anchor_of_leaf = leaf.map(|leaf| *leaf.anchor());
         let elements =
             large.segments().iter().flat_map(|segment| segment.rows().all(|element| element));
         // Skip derived rows, which only show what readers see of siblings. The siblings themselves
         // are in another segment, and are added from there.
         for row in elements.flat_map(|element| element.rows()).filter(|row| !row.is_derived()) {
             let stored = row.record(key);
-            let (subkey, version) = (stored.key(), stored.entry());
+            let subkey = stored.key();
+            let version = stored.entry();
             if record.is_some() {
                 edit(&mut record, subkey, &mut Removal::These(&[]), Some(version))?;
             } else {
-                let anchor = Anchor::of(&version).not_after(large.first_written());
+                let anchor = anchor_of_leaf.unwrap_or_else(|| Anchor::of(&version));
+                let anchor = anchor.not_after(large.first_written());
                 record = Some(create_at(anchor, subkey, &version)?);
             }
         }
@@ -509,7 +521,10 @@ fn edit_any(
     let of = subkey.role.of().or(small.element_type());
     if small.is_empty() {
         let Some(new) = new.first() else { return Ok(()) };
-        let mut created = create(subkey, new)?;
+        // The running transaction has emptied the collection, and this edit may be its rollback. So
+        // the collection keeps its age.
+        let first_written = Some(record.anchor().millis()).filter(|time| *time > Millis(0));
+        let mut created = create_at(Anchor::of(new).not_after(first_written), subkey, new)?;
         created.inherit_usage(record);
         *record = created;
         return Ok(());

@@ -219,7 +219,8 @@ fn overwrites_rarely_move_the_page_and_a_single_row_stays_short() {
             moves += usize::from(page.value().as_ptr() != before);
         }
         assert!(moves < 3, "{moves} moves of {fields} fields at the pace {pace}");
-        assert!(fields > 1 || page.value().len() < 12);
+        // Only the distance of the timestamp grows, not that of the dot.
+        assert!(fields > 1 || page.value().len() < 17);
     }
 }
 

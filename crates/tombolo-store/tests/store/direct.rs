@@ -430,7 +430,7 @@ fn a_key_that_changes_between_a_string_and_a_large_hash_is_never_missing() {
 }
 
 #[test]
-fn counters_take_no_more_memory_after_further_increments() {
+fn counters_take_only_a_few_bytes_more_after_further_increments() {
     const COUNTERS: u32 = 1_000;
     let mut database = Database::new();
     let [first, _, third] = [(); 3].map(|()| {
@@ -439,8 +439,8 @@ fn counters_take_no_more_memory_after_further_increments() {
         }
         Records::bytes(&database.reader)
     });
-    // The version of a counter shard is a distance from its first one, and takes another byte.
-    assert!(third <= first + 2 * COUNTERS as usize, "{first} bytes have become {third}");
+    // The version and the timestamp of a counter shard are distances from its first ones.
+    assert!(third <= first + 5 * COUNTERS as usize, "{first} bytes have become {third}");
 }
 
 #[test]

@@ -161,3 +161,39 @@ fn a_counter_is_overwritten_in_place_unless_a_reader_has_it() {
     assert_ne!(increment(&mut record, 5), position);
     assert_eq!(reading(&snapshot, 5), before);
 }
+
+#[test]
+fn a_collection_keeps_its_age_in_both_forms_while_all_elements_are_replaced() {
+    let age = |record: &Record| Collection::at(record.clone(), Millis(0)).unwrap().first_written();
+    // Applies a write or a delete of `element` at `time` by the function `edit`.
+    type Edit<'e> = &'e mut dyn FnMut(Subkey<'_>, Option<EntryRef<'_>>);
+    let apply = |element, value, time, edit: Edit<'_>| {
+        let write = Write { element: Some(element), keeps_siblings: false, value };
+        let (role, name, new) = record_of(CollectionType::Hash, &write, time);
+        edit(Subkey { role, key: b"key", name: &name }, new.as_ref().map(Entry::as_ref));
+    };
+    let mut record = None;
+    apply(1, Some(Some(1)), 10, &mut |at, new| {
+        edit(&mut record, at, &mut { Removal::ALL }, new).unwrap()
+    });
+    let mut small = record.unwrap();
+    // The only row is overwritten. Then it is deleted and written again, as by a rollback.
+    for (value, time) in [(Some(Some(2)), 20), (None, 30), (Some(Some(2)), 40)] {
+        apply(1, value, time, &mut |at, new| {
+            edit_record(&mut small, at, &mut { Removal::ALL }, new.as_slice()).unwrap();
+        });
+    }
+    assert_eq!(age(&small), Some(Millis(10)));
+    // The tree of the large collection becomes empty, so that its next leaf has a new anchor.
+    let large = LargeSlot::copy(b"key", Some(&small));
+    for (element, value, time) in [(1, None, 50), (2, Some(Some(1)), 60)] {
+        apply(element, value, time, &mut |at, new| {
+            edit_large(&large, at, &mut { Removal::ALL }, new)
+        });
+    }
+    assert_eq!(age(&large), Some(Millis(10)));
+    let content = LargeSlot::of(&large).unwrap().get();
+    let shrunk = SmallCollection::of_large(b"key", &content).unwrap().unwrap();
+    assert_eq!(age(&shrunk), Some(Millis(10)));
+    assert_eq!(reading(&shrunk, 70), reading(&large, 70));
+}
