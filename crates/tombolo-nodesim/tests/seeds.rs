@@ -50,6 +50,13 @@ fn a_leader_whose_disk_hangs_makes_way_for_a_voter_that_it_cannot_reach() {
     digest(7_510_379);
 }
 
+/// In this seed, the writes of a node reach the other side of its site through another site, before
+/// the two sides link. The node's clients must not wait for the large merge that follows.
+#[test]
+fn a_node_that_has_written_during_a_partition_does_not_wait_for_the_merge() {
+    digest(7_511_127);
+}
+
 /// In these seeds, a small table changes its leader while a large table syncs over a thin link.
 #[test]
 fn no_client_waits_for_the_sync_of_another_table() {

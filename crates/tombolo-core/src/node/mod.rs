@@ -252,7 +252,7 @@ impl<T: TableHost> Node<T> {
         self.cx.catalog.set_mismatch(table, peer, None);
         self.replication.detach(&self.cx, peer, table);
         self.blocked_merges.forget(peer, table);
-        self.leaders.forget(peer, table);
+        self.leaders.forget(&self.cx, peer, table);
     }
 
     /// Returns true if `peer` has the table with a compatible config, whether or not their merge is

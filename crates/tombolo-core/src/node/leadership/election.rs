@@ -562,6 +562,9 @@ pub(crate) struct PeerMerges {
     /// an empty table merges in no time, so there the node waits for those peers too. The first
     /// write then goes to the leader that all nodes will keep.
     has_writes: bool,
+    /// The sequence number of this node's last write at the time when it last lost a merged peer.
+    /// If this node has written since, its clients have gone on during the partition.
+    written_before_partition: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -614,8 +617,8 @@ enum MergeRole {
     /// that this copy lacked.
     Behind(VersionVector),
     /// This node's replica was open, and had writes that the peer lacked, so this node's leader
-    /// keeps executing requests. A new peer also gets this role if this node is already ahead of
-    /// another peer that is catching up.
+    /// keeps executing requests. A new peer also gets this role if this node has written during the
+    /// partition, or is already ahead of another peer that is catching up.
     Ahead,
     /// This node's replica was open, and may be behind the peer's. This node's leader executes
     /// requests anyway, because the node has waited long enough, or has meanwhile merged with a
@@ -690,10 +693,13 @@ impl PeerMerges {
         self.merging.get(&peer).is_some_and(|it| it.role.was_closed())
     }
 
-    /// Forgets a peer that no longer replicates the table with this node.
-    pub(crate) fn forget(&mut self, peer: Incarnation) {
+    /// Forgets a peer that no longer replicates the table with this node. `last_written` is the
+    /// sequence number of this node's last write.
+    pub(crate) fn forget(&mut self, peer: Incarnation, last_written: u64) {
         self.merging.remove(&peer);
-        self.merged.remove(&peer);
+        if self.merged.remove(&peer) {
+            self.written_before_partition = Some(last_written);
+        }
         self.caught_up.remove(&peer);
         self.deferring.remove(&peer);
     }
@@ -772,7 +778,14 @@ impl PeerMerges {
         }
         let others = self.merging().filter(|it| self.is_other_side(*it, node.election)).count();
         let is_larger = (1..=node.side.len()).contains(&others);
+        let has_written_apart =
+            self.written_before_partition.is_some_and(|seq| seq < node.table.last_written());
         for (&peer, it) in &mut self.merging {
+            // The peer may have got those writes through a third node, for example in another site.
+            // The clients that have made them must not wait for that reason.
+            if has_written_apart && it.role == MergeRole::Unresolved {
+                it.role = MergeRole::Ahead;
+            }
             it.advance_role(peer, node, is_larger);
             let may_serve = node.election.is_ready(peer) && !self.deferring.contains(&peer);
             let defers = match &it.role {

@@ -264,9 +264,15 @@ impl Leaders {
 
     /// Removes `peer` from the election of `table`: forgets which leader it follows, its leader
     /// lease, and whether it has caught up.
-    pub(super) fn forget(&mut self, peer: Incarnation, table: TableId) {
+    pub(super) fn forget(
+        &mut self,
+        cx: &Context<impl TableHost>,
+        peer: Incarnation,
+        table: TableId,
+    ) {
         self.of(table).election.unlinked(peer);
-        self.of(table).merges.forget(peer);
+        let last_written = cx.catalog.with(table, |it| it.last_written());
+        self.of(table).merges.forget(peer, last_written);
     }
 
     /// The peers with which this node has yet to agree on the leader of `table`.
