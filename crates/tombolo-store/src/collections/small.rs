@@ -254,7 +254,7 @@ impl<'a> SmallCollection<'a> {
     /// The time of the first record that this node has stored in the collection, even if that
     /// record has been overwritten since. `None` if the collection is empty.
     pub(super) fn first_written(self) -> Option<Millis> {
-        Some(self.anchor.millis()).filter(|_| !self.is_empty())
+        (!self.is_empty()).then(|| self.anchor.millis())
     }
 
     /// Converts the collection to the form of a large one.
