@@ -522,6 +522,11 @@ impl Origins {
         self.len() == 0
     }
 
+    /// The origins that are not deactivated. Only these can have live dots.
+    pub(crate) fn active(&self) -> impl Iterator<Item = Incarnation> + '_ {
+        self.active.iter().map(|(origin, _)| *origin)
+    }
+
     /// The live dots that `seen` does not cover.
     pub fn live_beyond_seen(&self) -> Dots {
         let beyond = self.active.iter().map(|(origin, it)| (*origin, it.live.above(it.seen)));

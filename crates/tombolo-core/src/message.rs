@@ -252,7 +252,8 @@ pub enum SyncBody {
     /// Ends the response, and says which dots were live, so that the requester can remove the dead
     /// ones.
     End(SyncEnd),
-    /// Says that the sender has records which another node has reclaimed as expired. The receiver
+    /// Says that the sender has records which its reports do not show: another node has reclaimed
+    /// them as expired, or they are the last writes of an ended process, beyond a gap. The receiver
     /// should request a sync (rule "Expired collections").
     Offer,
     /// Stops the response of this session, because the requester gets the same writes from another
@@ -691,7 +692,7 @@ impl fmt::Display for SyncBody {
             }
             SyncBody::OutOfMemory { missing } => write!(f, "I lack {missing} bytes to merge"),
             SyncBody::Cancel => f.write_str("stop the response"),
-            SyncBody::Offer => f.write_str("I have kept records that were reclaimed"),
+            SyncBody::Offer => f.write_str("I have records that my reports do not show"),
             SyncBody::End(SyncEnd { live, pending_removals, .. }) => {
                 let pending: u64 = pending_removals.values().map(|dots| dots.len()).sum();
                 write!(f, "end, live dots of {} origins, {pending} pending removals", live.len())

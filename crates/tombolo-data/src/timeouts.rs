@@ -28,7 +28,8 @@ pub(crate) fn round_interval(limits: TableLimits) -> u64 {
 /// node's writes. Otherwise the node counts as *absent*: down, cut off or lagging.
 pub(crate) const ABSENT_AFTER_ROUNDS: u64 = 2;
 
-/// The number of rounds for which garbage still waits for a lagging node whose link has stayed up.
+/// The number of rounds for which garbage still waits for a lagging node whose link has stayed up,
+/// or for the writes that a node without a link passes on after a process has ended.
 /// Beyond that, such a node could fill the memory of the others.
 pub(crate) const MAX_LAG_ROUNDS: u64 = 30;
 

@@ -8,7 +8,7 @@
 //! - the two begin to replicate the table, for example on a new link;
 //! - the peer's ops have a gap;
 //! - the peer's reports have been ahead for `sync_interval`;
-//! - the peer offers to restore reclaimed records;
+//! - the peer offers records that its reports do not show, such as reclaimed ones;
 //! - garbage waits for the last writes of an ended process, which the peer may have; or
 //! - both have seen the same writes, but their *fingerprints*, which are checksums of their live
 //!   values, have differed for five times `sync_interval`.
@@ -1479,16 +1479,15 @@ impl Reports {
     ) {
         let about = cx.me();
         // Take the changes once for all peers, because every peer has got all earlier changes.
-        let (news, fingerprint, has_kept) = cx
-            .catalog
-            .with(table, |it| (it.take_news(), it.fingerprint(), it.take_restore_syncs()));
+        let (news, fingerprint, has_offer) =
+            cx.catalog.with(table, |it| (it.take_news(), it.fingerprint(), it.take_offer()));
         if !cx.settings.site.is_empty() && !news.is_empty() {
             cx.catalog.with(table, |it| self.lag.note(it, now, news.clone()));
         }
-        // Send `Offer`, which invites the peer to fetch the reclaimed records again, before the
-        // report. A peer that has reclaimed the records would conclude from the report alone that
-        // none of them will come back.
-        for to in peers.filter(|_| has_kept) {
+        // Send `Offer`, which invites the peer to request a sync, before the report. A peer that
+        // has reclaimed records would conclude from the report alone that none of them will come
+        // back.
+        for to in peers.filter(|_| has_offer) {
             cx.effects.send(to, Message::Sync { table, session: 0, body: SyncBody::Offer });
         }
         for (to, sent) in &mut self.sent {

@@ -899,7 +899,7 @@ mod tests {
         let requests_sync = |table: &mut Table<BTreeStore>, now| {
             let time = Millis(now);
             while table.gc(time, time, SweepScope::All) || table.free_leases(time, false) {}
-            table.take_restore_syncs();
+            table.take_offer();
             table.may_restore()
         };
         put(&mut table, 1_000, &grant, &[0; 16]);

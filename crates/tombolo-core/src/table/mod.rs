@@ -66,7 +66,7 @@ pub use replication::{OpArrival, ReplayStep};
 pub use strict::InstalledDots;
 
 use crate::budgets::{Budget, Overruns};
-use crate::causality::{Dot, Origins, VersionVector};
+use crate::causality::{Dot, Dots, Origins, VersionVector};
 use crate::config::{ConfigHistory, Consistency, TableConfig};
 use crate::content::TableContent;
 use crate::content::conflict::{ConflictLog, Conflicts, Resolution, ResolvableKey, Unresolved};
@@ -102,6 +102,11 @@ pub struct Table<S> {
     roster: Arc<Roster>,
     /// The other nodes that still report a link to a node that has left the membership.
     linked_to_leaving: BTreeSet<Incarnation>,
+    /// The live dots of ended processes that lie beyond a gap, and were offered to the peers.
+    unreported_writes: Dots,
+    /// True if a process has ended, or a sync has brought records, since `unreported_writes` was
+    /// updated.
+    may_have_unreported_writes: bool,
     role: LeaderRole,
     syncs: Syncs,
     responses: Responses,
@@ -218,6 +223,8 @@ impl<S: Store> Table<S> {
             stability: Stability::default(),
             roster: Arc::default(),
             linked_to_leaving: BTreeSet::new(),
+            unreported_writes: Dots::new(),
+            may_have_unreported_writes: false,
             role: LeaderRole::default(),
             syncs: Syncs::default(),
             responses: Responses::default(),

@@ -33,7 +33,7 @@
 //! - A *remote* peer is in another site of a zonal table.
 
 use super::Table;
-use crate::causality::{Dot, VersionVector};
+use crate::causality::{Dot, Dots, VersionVector};
 use crate::content::RestoreSyncs;
 use crate::entry::Entry;
 use crate::id::Incarnation;
@@ -438,6 +438,7 @@ impl<S: Store> Table<S> {
         // A leaving peer may have sent its last writes to other nodes after it left the membership.
         if self.is_attached(peer) && !self.nodes().contains(&peer) {
             self.syncs.require_resyncs(self.stability.nodes().iter().copied());
+            self.may_have_unreported_writes = true;
         }
         self.peers.detach(peer);
         self.forget_closed_gap();
@@ -540,6 +541,7 @@ impl<S: Store> Table<S> {
             let has_lost_node = !before.is_subset(&others);
             let due = others.iter().copied().filter(|it| has_lost_node || !before.contains(it));
             self.syncs.require_resyncs(due);
+            self.may_have_unreported_writes |= has_lost_node;
             self.syncs.retain_resyncs(&others);
             self.stability.set_nodes(others);
         }
@@ -846,6 +848,7 @@ impl<S: Store> Table<S> {
         chunk: &Chunk,
         now: Millis,
     ) -> Vec<ExclusiveWrite> {
+        self.may_have_unreported_writes |= chunk.entries() > 0;
         let buffer_bytes = self.buffer_limit();
         self.syncs.on_chunk(&mut self.content, (peer, session), chunk, buffer_bytes, now)
     }
@@ -875,19 +878,46 @@ impl<S: Store> Table<S> {
 
     /// Returns true if the caller must send the peers a [`SyncBody::Offer`], which invites them to
     /// request a sync. That is the case if, since the last call, this table has restored a record,
-    /// or has kept a record that another node reclaimed (rule "Expired collections").
+    /// has kept a record that another node reclaimed, or has found new
+    /// [unreported writes](Table::note_unreported_writes) (rule "Expired collections").
     ///
     /// If this node may itself need records back, this also schedules a sync from every peer.
-    pub(crate) fn take_restore_syncs(&mut self) -> bool {
+    pub(crate) fn take_offer(&mut self) -> bool {
         let kept = self.content.take_restore_syncs();
         if kept == RestoreSyncs::OfferAndRequest {
             self.peers.iter().for_each(|(peer, _)| self.syncs.on_offer(peer));
         }
-        kept != RestoreSyncs::Nothing
+        self.note_unreported_writes() || kept != RestoreSyncs::Nothing
     }
 
-    /// Records that `peer` invites this node to request a sync, because it has records that another
-    /// node has reclaimed. This node accepts even if it has reclaimed nothing so far, because a
+    /// Updates the *unreported writes*: the live dots of ended processes that no node's `seen`
+    /// covers, because they lie beyond a gap. Returns true if there are new ones.
+    ///
+    /// For example, C has crashed, and this node has C.9 but not C.8. No report will ever name C.9.
+    /// So this node offers a sync, and each peer that gets C.9 offers one in turn. C.9 so reaches
+    /// even the nodes that have no link to this node.
+    fn note_unreported_writes(&mut self) -> bool {
+        // During a large sync, every call would find new dots, and offer another sync.
+        let is_merging = || self.syncs.progress().any(|(_, progress)| progress.received > 0);
+        if !self.may_have_unreported_writes || !self.is_open || is_merging() {
+            return false;
+        }
+        self.may_have_unreported_writes = false;
+        let origins = self.origins();
+        let has_ended = |it: &Incarnation| *it != self.me() && !self.nodes().contains(it);
+        let beyond_gap = |origin| {
+            let reported = self.nodes().iter().map(|node| self.stability.seq_of(*node, origin));
+            let covered = reported.fold(origins.seen(origin), u64::max);
+            Some((origin, origins.live_above(origin, covered))).filter(|(_, it)| !it.is_empty())
+        };
+        let found: Dots = origins.active().filter(has_ended).filter_map(beyond_gap).collect();
+        let known = mem::replace(&mut self.unreported_writes, found);
+        let mut found = self.unreported_writes.iter();
+        found.any(|(origin, dots)| known.get(origin).is_none_or(|known| !dots.is_subset(known)))
+    }
+
+    /// Records that `peer` invites this node to request a sync, because it has records that its
+    /// reports do not show. This node accepts even if it has reclaimed nothing so far, because a
     /// sync with a third node may soon add reclaimed dots.
     pub(crate) fn on_offer(&mut self, peer: Incarnation) {
         if self.is_attached(peer) {

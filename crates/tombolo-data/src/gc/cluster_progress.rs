@@ -50,7 +50,9 @@ impl Contacts {
         now: Millis,
         round_ms: u64,
     ) -> ClusterProgress {
+        let known = self.nodes.len();
         self.nodes.retain(|node, _| table.nodes().contains(node));
+        let has_lost_node = self.nodes.len() < known;
         let mut present = BTreeSet::from([table.me()]);
         let mut confirmed = table.seen();
         let mut last_contact = None;
@@ -59,7 +61,8 @@ impl Contacts {
             let first = || Contact { awaited: table.seen(), time: now, ..Contact::default() };
             let contact = self.nodes.entry(node).or_insert_with(first);
             contact.update(table, node, now);
-            indirect.extend(contact.is_indirect.then_some(node));
+            contact.count_indirect_round(has_lost_node);
+            indirect.extend(contact.has_passed_on_writes().then_some(node));
             if contact.has_confirmed && now.since(contact.time) < ABSENT_AFTER_ROUNDS * round_ms {
                 present.insert(node);
                 let shared =
@@ -127,9 +130,25 @@ struct Contact {
     unlinked_rounds: u64,
     /// True if the node has no link, but a new report of it has arrived through a third node.
     is_indirect: bool,
+    /// The number of rounds that the node has had, while `is_indirect`, to pass on the last writes
+    /// of ended processes.
+    indirect_rounds: u64,
 }
 
 impl Contact {
+    /// Returns true if the node is reachable only through a third node, and has had enough time to
+    /// pass on the last writes of ended processes.
+    fn has_passed_on_writes(&self) -> bool {
+        self.indirect_rounds >= MAX_LAG_ROUNDS
+    }
+
+    /// Advances `indirect_rounds`. If a process has just ended (`has_lost_node`), a new wait
+    /// begins. A running wait is not prolonged, or a node in a crash loop would keep all garbage.
+    fn count_indirect_round(&mut self, has_lost_node: bool) {
+        let begins_anew = !self.is_indirect || has_lost_node && self.has_passed_on_writes();
+        self.indirect_rounds = if begins_anew { 0 } else { self.indirect_rounds + 1 };
+    }
+
     fn update<S: Store>(&mut self, table: &Table<S>, node: Incarnation, now: Millis) {
         // The clock may have been set back.
         self.time = self.time.min(now);
@@ -168,7 +187,8 @@ pub(crate) struct ClusterProgress {
     /// before it got them. So no concurrent write can still arrive anywhere.
     pub(crate) settled: VersionVector,
     pub(crate) delivery: DeliveryProgress,
-    /// The nodes that have no link, but whose reports have arrived through a third node.
+    /// The nodes that are reachable only through a third node, and have had enough time to pass on
+    /// the last writes of ended processes.
     indirect: BTreeSet<Incarnation>,
 }
 
@@ -177,8 +197,9 @@ impl ClusterProgress {
     /// membership: from that process itself, or by a [resync](Table::nodes_to_resync) with another
     /// node.
     ///
-    /// A node that is reachable only through a third node does not count. No resync with it is
-    /// possible, and that may last for ever, so waiting for the resync would keep all garbage.
+    /// No resync is possible with a node that is reachable only through a third node. Such a node
+    /// offers the writes to its own peers, which pass them on. The node counts only for
+    /// [`MAX_LAG_ROUNDS`], because its link may never come up, and all garbage would stay.
     pub(crate) fn awaits_last_writes<S: Store>(&self, table: &Table<S>) -> bool {
         table.has_leaving_peer()
             || table

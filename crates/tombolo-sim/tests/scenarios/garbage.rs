@@ -795,15 +795,43 @@ fn a_reset_waits_for_an_absent_node_that_may_have_the_last_increment_of_an_ended
     }
 }
 
-/// Node 0 reaches node 2 only through node 1, so no resync with node 2 is possible.
+/// The increment of node 1 is beyond a gap on node 2, which node 0 reaches only through node 3.
+/// Clients keep writing, so that the nodes never compare their fingerprints.
 #[test]
-fn garbage_does_not_wait_for_a_resync_with_a_node_that_is_reachable_only_indirectly() {
+fn a_reset_waits_for_an_increment_that_a_third_node_passes_on() {
+    let busy = "send 0 SET k1 a \n wait 5 \n".repeat(150);
+    let script = format!(
+        "separate-pieces \n database consistency=eventual
+         start all \n wait 60 \n link all \n wait 60
+         send 0 SET k1 a \n propose 1 INCRBY k0 100 \n wait 60
+         cut 1 0 \n cut 1 2 \n cut 1 3 \n unlink 1 0 \n unlink 1 2 \n unlink 1 3
+         down 1 0 \n down 1 2 \n down 1 3 \n cut 0 2 \n unlink 0 2 \n wait 400
+         propose 1 INCRBY k0 1
+         send 0 DEL k0 \n wait 60
+         heal 1 2 \n link 1 2 \n sync-until 2 1 begun
+         delay 1 2 pieces 100 \n wait 40      # node 3 syncs with node 2 too early
+         delay 1 2 pieces 0 \n sync-until 2 1 ended
+         crash 1 \n wait 60
+         read 0 EXISTS k0 = 0 \n read 2 GET k0 = 1
+         forget 0 1
+         {busy}
+         read 0 GET k0 = 1 \n read 2 GET k0 = 1
+         settle
+         read 0 GET k0 = 1"
+    );
+    scenario(4, &script);
+}
+
+/// Node 0 reaches node 2 only through node 1, so no resync with node 2 is possible. The reset waits
+/// for 30 rounds of garbage collection, and is then freed.
+#[test]
+fn garbage_does_not_wait_for_ever_for_a_node_that_is_reachable_only_indirectly() {
     scenario(
         4,
         "database consistency=eventual \n start all \n wait 60 \n link all \n wait 60
          propose 1 INCRBY k0 1 \n wait 60
          cut 0 2 \n unlink 0 2 \n crash 3 \n wait 300 \n forget 0 3 \n wait 100
-         send 0 DEL k0 \n wait 600 \n records 0 0 \n settle",
+         send 0 DEL k0 \n wait 600 \n records 0 1 \n wait 1500 \n records 0 0 \n settle",
     );
 }
 

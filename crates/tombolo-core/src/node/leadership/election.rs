@@ -563,7 +563,7 @@ pub(crate) struct PeerMerges {
     /// write then goes to the leader that all nodes will keep.
     has_writes: bool,
     /// The sequence number of this node's last write at the time when it last lost a merged peer.
-    /// If this node has written since, its clients have gone on during the partition.
+    /// A later write, by a client or by garbage collection, was made during the partition.
     written_before_partition: Option<u64>,
 }
 
