@@ -492,3 +492,10 @@ fn a_key_keeps_its_age_when_all_its_elements_are_overwritten() {
 fn a_value_may_take_the_memory_of_a_tombstone() {
     passes(25_484_301);
 }
+
+/// A dead node knows a set whose elements were all overwritten before it got its first TTL. So the
+/// garbage of that set may stay beyond the budget.
+#[test]
+fn the_garbage_of_an_overwritten_key_may_wait_for_a_node_that_knows_the_key() {
+    passes(25_621_656);
+}

@@ -12,9 +12,10 @@ use crate::store::SimStore;
 use crate::violation::{Checked, Invariant};
 use crate::world::World;
 use std::collections::BTreeMap;
-use tombolo_core::{Consistency, Dot, Store, SweepScope};
+use tombolo_core::{Consistency, Dot, Millis, Store, SweepScope};
 use tombolo_data::time::millis_at;
-use tombolo_data::{Aspect, CollectionType, Subject};
+use tombolo_data::{Aspect, CollectionType, Records, Subject};
+use tombolo_store::Reader;
 
 /// Lower bound of the memory that garbage collection counts for one garbage record, in bytes.
 const MIN_GARBAGE_BYTES: usize = 400;
@@ -65,22 +66,31 @@ impl World {
     }
 
     /// Tests if `process` may keep garbage of `key` beyond its budget. This is allowed for garbage
-    /// whose amount cannot grow: the reset of another process's counter shard, or a TTL record that
-    /// was written before the absence of a node was noticed.
-    fn may_await(&self, process: usize, store: &SimStore, key: &[u8]) -> bool {
+    /// whose amount cannot grow: the reset of another process's counter shard, or the TTL record of
+    /// a key that was created before the absence of a node was noticed. `reader` reads `store`.
+    fn may_await(&self, process: usize, store: &SimStore, reader: &Reader, key: &[u8]) -> bool {
         let me = self.procs[process].incarnation.0;
         let ended = self.procs.iter().map(|it| it.ended).max().unwrap_or_default();
         // A node takes some rounds to notice an absence, and a schedule may put off the first.
         let noticed = ended
             .max(self.procs[process].first_gc_at.unwrap_or_default())
             .plus(3 * self.config.max_drift);
+        // A key is older than its TTL record says if all its elements were overwritten before it
+        // got a TTL. The store's own note of the first write counts only if that write was made.
+        let was_written_at = |time| {
+            let mut writes = self.oracle.logs[&self.database()].iter();
+            writes.any(|op| Subject::of(&op.key).key == key && op.timestamp.millis() == time)
+        };
+        let found = reader.collection(key, Millis(self.clients.latest));
+        let first_written = found.and_then(|it| it.first_written());
+        let is_old = first_written.is_some_and(|time| time <= noticed && was_written_at(time));
         let mut waits = false;
         store.each(&mut |record, entry| {
             let subject = Subject::of(record);
             let is_mine = |it: &[u8]| it == me.to_be_bytes() || it == (!me).to_be_bytes();
             waits |= subject.key == key
                 && match subject.aspect {
-                    Aspect::Ttl => entry.original().timestamp.millis() <= noticed,
+                    Aspect::Ttl => is_old || entry.original().timestamp.millis() <= noticed,
                     Aspect::Increments(..) => {
                         entry.value.is_some_and(|it| subject.is_removal(it))
                             && !record.windows(8).any(is_mine)
@@ -133,6 +143,7 @@ impl World {
         let may_sweep = self.procs[process].node.may_sweep(self.monotonic());
         let me = self.procs[process].incarnation;
         let stranded = self.stranded(process);
+        let reader = self.procs[process].node.tables().reader(self.database());
         let mut left = Vec::new();
         let mut elements: BTreeMap<String, usize> = BTreeMap::new();
         self.procs[process].with_table(self.database(), |t| {
@@ -153,7 +164,12 @@ impl World {
                 // have been lost with their process (rule "Range tombstones").
                 let awaits_elements = subject.aspect == Aspect::RangeTombstone
                     && !t.origins().covers_all(&t.store().tombstone_range(record));
-                let awaits = || awaits_elements || self.may_await(process, t.store(), subject.key);
+                let awaits = || {
+                    awaits_elements
+                        || reader
+                            .as_ref()
+                            .is_some_and(|it| self.may_await(process, t.store(), it, subject.key))
+                };
                 // A reset beside a later increment of its shard is a part of the total. The two are
                 // merged only once they are stable (rule "Siblings").
                 let is_in_total = || {
