@@ -499,3 +499,10 @@ fn a_value_may_take_the_memory_of_a_tombstone() {
 fn the_garbage_of_an_overwritten_key_may_wait_for_a_node_that_knows_the_key() {
     passes(25_621_656);
 }
+
+/// A node is cut off, and renews a lease. A third node forwards an old report of that node, which
+/// so seems to be back for a moment. The records that are kept for it must stay.
+#[test]
+fn an_old_report_of_an_absent_node_frees_no_record_of_its_lease() {
+    passes(25_634_438);
+}
