@@ -241,7 +241,7 @@ impl Engine {
         }
         let event = samples.iter().map(|(link, sample)| (link.incarnation(), *sample)).collect();
         self.handle_in(&mut node, Event::LinksSampled(event));
-        self.links.topics().set_skipped(&node.liveness().skipped_by_writers());
+        self.links.topics().skip_unresponsive(node.liveness());
         for ((link, _), was_unresponsive) in samples.iter().zip(was_unresponsive) {
             let is_unresponsive = node.liveness().is_unresponsive(link.incarnation());
             link.set_may_be_unresponsive(is_unresponsive);

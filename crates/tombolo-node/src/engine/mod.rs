@@ -385,7 +385,7 @@ impl Engine {
     }
 
     /// Tells pub/sub through which peer it can reach each node. Also tells it which nodes need not
-    /// confirm a `SUBSCRIBE`: those in other sites, and those that writers do not wait for either.
+    /// confirm a `SUBSCRIBE`: those in other sites, and those that are unresponsive.
     fn route_topics(&self, node: &Node<RegistryHost>) {
         let sites = self.membership.sites();
         let own = sites.get(&self.me().name).map_or("", String::as_str);
@@ -395,7 +395,7 @@ impl Engine {
         let nodes = node.nodes().others().map(|known| &known.node.id);
         let remote = nodes.filter(|id| is_remote(&id.name)).map(|id| id.incarnation()).collect();
         self.links.topics().set_paths(node.liveness().paths(), &remote);
-        self.links.topics().set_skipped(&node.liveness().skipped_by_writers());
+        self.links.topics().skip_unresponsive(node.liveness());
     }
 
     /// Tells the peers that this node is leaving.

@@ -45,7 +45,7 @@ use std::time::Duration;
 use subscriber::Inbox;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use tombolo_core::Incarnation;
+use tombolo_core::{Incarnation, Liveness};
 use tombolo_io::timer;
 use tombolo_wire::{Frame, LENGTH_BYTES, MAX_RECORD, Subscribers};
 
@@ -383,11 +383,12 @@ impl Topics {
     }
 
     /// Stops [`Topics::settled`], which waits for peers to confirm subscriptions, from waiting for
-    /// the `skipped` peers. These peers are unresponsive or keep losing their links, so writes do
-    /// not wait for them either.
-    pub(crate) fn set_skipped(&self, skipped: &BTreeSet<Incarnation>) {
+    /// the peers that `liveness` finds unresponsive.
+    pub(crate) fn skip_unresponsive(&self, liveness: &Liveness) {
         let peers = self.peers.read().clone();
-        peers.iter().for_each(|it| it.set_skipped(skipped.contains(&Incarnation(it.process))));
+        peers
+            .iter()
+            .for_each(|it| it.set_skipped(liveness.is_unresponsive(Incarnation(it.process))));
     }
 
     /// Applies `change` to the routes, and passes each peer its new route.

@@ -29,7 +29,8 @@
 //!
 //! - A does not wait for a peer in another site.
 //! - A does not wait for a *skipped* peer: one that the [failure detector](tombolo_core::Liveness)
-//!   finds unresponsive, or whose link keeps breaking.
+//!   finds unresponsive. Unlike a write, A does wait for a peer whose link keeps breaking: a sync
+//!   repairs a missed write, but nothing repairs a missed message.
 //! - The failure detector cannot probe a peer that A reaches only through other nodes. A stops
 //!   waiting for such a peer once a pong is later than the probe timeout, and waits again after the
 //!   next pong.
@@ -181,8 +182,7 @@ impl PubsubPeer {
         self.outbox.lock().set_route(route);
     }
 
-    /// Records whether the peer is *skipped*: writes and subscriptions do not wait for a peer that
-    /// is unresponsive, or whose link keeps breaking.
+    /// Records whether the peer is *skipped*: subscriptions do not wait for an unresponsive peer.
     pub(super) fn set_skipped(&self, is_skipped: bool) {
         let has_changed = self
             .contact
@@ -473,7 +473,7 @@ impl PeerContact {
     }
 
     /// Returns true if a subscription must wait for this peer's confirmation: the peer is in
-    /// `scope`, is reachable, and is not skipped by writes.
+    /// `scope`, is reachable, and is not skipped.
     fn is_awaited(&self, scope: PeerScope) -> bool {
         let is_in_scope = scope == PeerScope::AllSites || !self.is_remote;
         is_in_scope && self.lost.is_none() && !self.is_skipped

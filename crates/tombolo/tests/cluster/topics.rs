@@ -307,3 +307,23 @@ async fn a_crash_cuts_off_the_subscribers_of_its_node_and_a_goodbye_cuts_off_non
     is_cut_off(&mut subscribers[2]).await;
     assert!(!subscribers[0].is_cut_off() && !subscribers[1].is_cut_off());
 }
+
+/// Writes do not wait for a peer whose link keeps breaking, because a sync brings them later. A
+/// subscription must wait for that peer, because nothing brings a missed message.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subscription_waits_for_a_peer_whose_link_keeps_breaking() {
+    let (nodes, _) = cluster(3).await;
+    let is_linked = || nodes[0].status().links.iter().any(|link| link.peer == "n2");
+    for _ in 0..3 {
+        nodes[0].admin().cut("n2").unwrap();
+        until("the link is down", || !is_linked()).await;
+        nodes[0].admin().heal();
+        until("the link is up", is_linked).await;
+    }
+    until_healthy(&nodes).await;
+    for number in 0..300 {
+        let topic = format!("news:{number}");
+        let _subscriber = nodes[0].subscribe(&topic).await.unwrap();
+        assert_eq!(nodes[1].publish(&topic, "hello"), Ok(1), "{topic}");
+    }
+}
