@@ -170,19 +170,10 @@ impl World {
                             .as_ref()
                             .is_some_and(|it| self.may_await(process, t.store(), it, subject.key))
                 };
-                // A reset beside a later increment of its shard is a part of the total. The two are
-                // merged only once they are stable (rule "Siblings").
                 let is_in_total = || {
-                    let mut shards = Vec::new();
-                    t.store().entries(record, &mut |it| {
-                        shards
-                            .extend(it.value.and_then(tombolo_data::encoding::CounterShard::parse));
-                    });
-                    let merged = shards.into_iter().reduce(|one, other| one.merge(other));
-                    matches!(subject.aspect, Aspect::Increments(..))
-                        && merged.is_some_and(|it| it.total().is_some())
+                    item.is_some()
                         && entry.value.is_some_and(|it| subject.is_removal(it))
-                        && item.is_some()
+                        && has_later_increment(t.store(), record)
                 };
                 if may_stay || !is_due && (awaits() || is_in_total()) || streams.contains_key(&key)
                 {
@@ -213,6 +204,19 @@ impl World {
         let text = format!("{left:?} is left beside {shown:?}");
         Err(self.broken(process, Invariant::NoGarbageLeft, text))
     }
+}
+
+/// Tests if `record` is a counter shard whose siblings together still have a total. A reset beside
+/// a later increment is a part of that total, because the two are merged only once they are stable
+/// (rule "Siblings").
+fn has_later_increment(store: &SimStore, record: &[u8]) -> bool {
+    let mut shards = Vec::new();
+    store.entries(record, &mut |it| {
+        shards.extend(it.value.and_then(tombolo_data::encoding::CounterShard::parse));
+    });
+    let merged = shards.into_iter().reduce(|one, other| one.merge(other));
+    matches!(Subject::of(record).aspect, Aspect::Increments(..))
+        && merged.is_some_and(|it| it.total().is_some())
 }
 
 fn is_needed(subject: Subject<'_>, value: &[u8], item: Option<&KeyContent>, time: u64) -> bool {
