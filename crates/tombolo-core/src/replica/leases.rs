@@ -67,8 +67,7 @@
 //!    period, the record is kept only if the lease is *exposed*: an absent node may know the lease,
 //!    because the grant is older than the last contact with that node. Under memory pressure, the
 //!    record is reclaimed in both cases. Records are kept for a forgotten node too, but only for a
-//!    limited time and up to a limited number. When the absent node is back, a new grace period
-//!    begins.
+//!    limited time and up to a limited number.
 //! 4. **A sync restores the lease, the grant last.** See `restore_grants` in `sync/merge.rs`.
 //! 5. **A lease that has lost a record ends.** If step 3 could not wait, because memory was under
 //!    pressure or a limit was reached, the node notes the record's dot. If the lease returns
@@ -1016,20 +1015,6 @@ impl<S: Store> Replica<S> {
         index.leases.entry(id).and_modify(|state| state.grace_end = grace_end);
         let has_toggled = index.move_to(id, LeasePhase::Freeing, 0);
         debug_assert!(!has_toggled, "a live lease is not freed");
-    }
-
-    /// Gives a lease a new grace period if its records were kept for an absent node, and that node
-    /// now seems to be back.
-    ///
-    /// The node may not really be back. For example, a third node has forwarded an old report of
-    /// it, or its link breaks again before a sync. It then counts as absent again within `grace`
-    /// milliseconds, and still needs the records that are not stable.
-    pub fn restart_grace_after_absence(&mut self, id: LeaseId, grace: u64) {
-        let state = self.owners.leases.leases.get(&id);
-        let was_kept = state.is_some_and(|it| it.phase == LeasePhase::Waiting);
-        if was_kept && !self.is_exposed(id) && self.awaited_nodes(id).next().is_none() {
-            self.begin_freeing_lease(id, grace);
-        }
     }
 
     /// Returns the stored versions of a lease's two internal records: first those of the *grant*,

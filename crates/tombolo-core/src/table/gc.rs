@@ -793,8 +793,6 @@ impl<S: Store> Table<S> {
     /// already gone. A record that other nodes may lack is kept for now, unless memory is under
     /// pressure. Visits about `limit` records, and returns their number.
     fn free_lease_records(&mut self, id: LeaseId, is_under_pressure: bool, limit: usize) -> usize {
-        let grace = self.lease_grace();
-        self.content.replica_mut().restart_grace_after_absence(id, grace);
         let replica = self.content.replica();
         // A revocation from the other side of a partition can arrive after the grant was reclaimed
         // here.

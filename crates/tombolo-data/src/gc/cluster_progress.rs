@@ -8,8 +8,8 @@
 //! Once in each round of garbage collection, [`Contacts::observe`] compares the version vectors
 //! that the other nodes have reported with this node's own. It sorts the nodes into groups:
 //!
-//! - A *present* node has confirmed this node's writes within the last [`ABSENT_AFTER_ROUNDS`]
-//!   rounds. Any other node is *absent*: it is down, cut off, or lagging.
+//! - A *present* node has confirmed recent writes of this node within the last
+//!   [`ABSENT_AFTER_ROUNDS`] rounds. Any other node is *absent*: it is down, cut off, or lagging.
 //! - The *recipients* are the present nodes, and those absent nodes that still have their link and
 //!   lag by less than [`MAX_LAG_ROUNDS`] rounds. They are still applying this node's ops.
 //!
@@ -61,9 +61,10 @@ impl Contacts {
             let first = || Contact { awaited: table.seen(), time: now, ..Contact::default() };
             let contact = self.nodes.entry(node).or_insert_with(first);
             contact.update(table, node, now);
-            contact.count_indirect_round(has_lost_node);
+            contact
+                .count_indirect_round(table.nodes_to_resync().any(|it| it == node), has_lost_node);
             indirect.extend(contact.has_passed_on_writes().then_some(node));
-            if contact.has_confirmed && now.since(contact.time) < ABSENT_AFTER_ROUNDS * round_ms {
+            if contact.has_kept_up && now.since(contact.time) < ABSENT_AFTER_ROUNDS * round_ms {
                 present.insert(node);
                 let shared =
                     |(origin, seq): (_, u64)| (origin, seq.min(contact.confirmed.seq_of(origin)));
@@ -124,6 +125,12 @@ struct Contact {
     /// writes, or first saw that node.
     time: Millis,
     has_confirmed: bool,
+    /// The number of rounds in which the other node has failed to confirm `awaited`.
+    missed_rounds: u64,
+    /// True if the node has confirmed `confirmed` promptly. A late confirmation does not show that
+    /// the node has recent writes. For example, the node was cut off an hour ago, and a third node
+    /// has only now forwarded its last report.
+    has_kept_up: bool,
     /// True if the node's link has been up in every round since `time`.
     has_stayed_linked: bool,
     /// The number of consecutive rounds in which the node has had no link.
@@ -142,10 +149,12 @@ impl Contact {
         self.indirect_rounds >= MAX_LAG_ROUNDS
     }
 
-    /// Advances `indirect_rounds`. If a process has just ended (`has_lost_node`), a new wait
-    /// begins. A running wait is not prolonged, or a node in a crash loop would keep all garbage.
-    fn count_indirect_round(&mut self, has_lost_node: bool) {
-        let begins_anew = !self.is_indirect || has_lost_node && self.has_passed_on_writes();
+    /// Advances `indirect_rounds` while a resync with the node is due. If a process has just ended
+    /// (`has_lost_node`), a new wait begins. A running wait is not prolonged, or a node in a crash
+    /// loop would keep all garbage.
+    fn count_indirect_round(&mut self, is_resync_due: bool, has_lost_node: bool) {
+        let is_waiting = self.is_indirect && is_resync_due;
+        let begins_anew = !is_waiting || has_lost_node && self.has_passed_on_writes();
         self.indirect_rounds = if begins_anew { 0 } else { self.indirect_rounds + 1 };
     }
 
@@ -157,8 +166,10 @@ impl Contact {
         self.is_indirect &= !is_linked;
         self.unlinked_rounds = if is_linked { 0 } else { self.unlinked_rounds + 1 };
         if !table.is_confirmed_by(node, &self.awaited) {
+            self.missed_rounds += 1;
             return;
         }
+        self.has_kept_up = std::mem::take(&mut self.missed_rounds) < ABSENT_AFTER_ROUNDS;
         let reported = table.reported(node).map(|(seen, _)| seen);
         // In a table without new writes, even the last report of a crashed node covers all writes,
         // and the node would seem to keep up. So the report counts only if the other node is

@@ -429,8 +429,7 @@ struct PeerContact {
     is_remote: bool,
     /// True if the route to the peer leads through other nodes.
     is_indirect: bool,
-    /// True if writes do not wait for the peer, because it is unresponsive or its link keeps
-    /// breaking. Subscriptions then do not wait for it either.
+    /// True if the peer is unresponsive, so that subscriptions do not wait for it.
     is_skipped: bool,
     /// Number of the latest ping that was sent.
     pinged: u64,
