@@ -77,6 +77,26 @@ fn a_node_killed_while_writing_a_snapshot_starts_from_the_previous_one() {
 }
 
 #[test]
+fn a_new_table_keeps_its_settings_through_a_crash_before_the_first_interval() {
+    let folder = tempfile::tempdir().unwrap();
+    let arguments = ["--data-dir", folder.path().to_str().unwrap(), "--snapshot-every", "1h"];
+    let ports = free_ports(3);
+    let mut node = Node::start_on(ports, "solo", &arguments);
+    node.wait_until_ready();
+    assert_eq!(node.call(&["TOMBOLO", "CREATE", "codes", "TTL", "600000"]), ok());
+    wait_for("a snapshot of the table", || node.status()?.snapshots?.tables.get("codes").cloned());
+    node.process.signal(Signal::KILL);
+    node.process.wait();
+
+    let node = Node::start_on(ports, "solo", &arguments);
+    node.wait_until_ready();
+    let mut client = Client::connect(&node.resp(), crate::common::WAIT_TIMEOUT).unwrap();
+    assert_eq!(client.call(&["SELECT", "codes"]).unwrap(), ok());
+    assert_eq!(client.call(&["SET", "a", "1"]).unwrap(), ok());
+    assert!(matches!(client.call(&["TTL", "a"]).unwrap(), Reply::Integer(1..=600)));
+}
+
+#[test]
 fn a_node_writes_a_last_snapshot_when_it_is_stopped() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join("of this node");

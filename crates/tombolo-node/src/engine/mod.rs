@@ -344,12 +344,10 @@ impl Engine {
                 Effect::Writable { table } => {
                     if let Some(table) = self.table(table) {
                         table.open();
-                        // Save a snapshot now if this node is in a site. A site that loses power
-                        // during a network partition can restart only from its snapshots, and the
-                        // first periodic snapshot may come too late.
-                        if !self.admission.local().profile.site().is_empty() {
-                            self.tables.save_soon(table.name());
-                        }
+                        // The first periodic snapshot may come too late. After a crash, a client
+                        // would create the table again with the default configuration. And a site
+                        // that loses power during a partition can restart only from its snapshots.
+                        self.tables.save_soon(table.name());
                         tracing::info!(table = table.name(), "the table accepts writes");
                     }
                 }
