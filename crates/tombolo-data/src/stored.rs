@@ -62,6 +62,19 @@ pub fn elements(records: &dyn Records, key: &[u8], now: Millis) -> Vec<(Vec<u8>,
     elements.map(|record| (record.key().to_bytes(), record.entry().to_entry())).collect()
 }
 
+/// Returns true if `record` is an element of a collection, and readers see its key with another
+/// type. Writing the record would then cause a type conflict.
+pub fn has_other_type(records: &dyn Records, record: &[u8], now: Millis) -> bool {
+    let Some(subkey) = Subkey::parse(record) else { return false };
+    let Some(own) = subkey.role.of().filter(|of| *of != CollectionType::Counter) else {
+        return false;
+    };
+    let mut has_string = false;
+    records.read(subkey.key, now, &mut |_| has_string = true);
+    let shown = records.collection(subkey.key, now).and_then(|found| found.of());
+    has_string || shown.is_some_and(|shown| shown != own)
+}
+
 /// Adds `record` to the transaction's reads, so that the commit fails if the record has changed.
 /// Does not call the table's conflict function.
 pub fn depend_on(transaction: &mut Transaction<'_>, record: &[u8]) {

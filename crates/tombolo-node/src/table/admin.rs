@@ -95,6 +95,13 @@ pub enum ResolveError {
          that write; resolve the key with a value instead"
     )]
     Changed(String),
+    /// The merge has discarded an element, and its key now has another type. A key has only one
+    /// type, so the element would be discarded again.
+    #[error(
+        "key {0:?} has another type than the discarded element; rename or delete the key, and \
+         then undo again"
+    )]
+    OtherType(String),
     /// The key's values changed after they were read. Read them again, and retry.
     #[error(
         "the values of key {0:?} have changed meanwhile; read its siblings, and resolve it again"
@@ -347,6 +354,9 @@ impl RawTable {
         // Undo only if the key still has exactly the value that the merge kept, or none if the
         // merge deleted the key. Otherwise the undo would overwrite a newer write.
         let is_unchanged = || {
+            if stored::has_other_type(self.records(), key, self.now()) {
+                return Err(ResolveError::OtherType(text(Subject::of(key).key)));
+            }
             let current = self.records().siblings(key, self.now());
             let kept = conflict.kept.iter().map(|entry| entry.dot);
             let is_same = current.iter().map(|current| current.entry().dot).eq(kept);

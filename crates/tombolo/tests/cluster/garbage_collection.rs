@@ -5,7 +5,7 @@ use crate::common::{TEST_TIMEOUT, cut_apart, heal_all, transact, until, until_he
 use crate::database::pair;
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
-use tombolo::{Ack, Consistency, Database, WriteError};
+use tombolo::{Ack, Consistency, Database, ResolveError, WriteError};
 use tombolo_node::{Call, Transaction, TransactionError};
 use tombolo_world::{apply, simulated};
 
@@ -141,5 +141,12 @@ async fn the_elements_of_the_losing_type_reach_the_conflict_log() {
         assert_eq!(a.as_ref().conflicts()[0].key_text, "k loser");
         until("only the winner is left", || a.as_ref().len() == 1 && b.as_ref().len() == 1).await;
         assert_eq!(a.map::<String, String>("k").get("winner"), Ok(Some("1".to_owned())));
+        // The element can return only once the key no longer has the other type.
+        let id = a.as_ref().conflicts()[0].id.clone();
+        let undo = || a.as_ref().undo(&id, Ack::All, TEST_TIMEOUT);
+        assert_eq!(undo().await, Err(ResolveError::OtherType("k".to_owned())));
+        a.map::<String, String>("k").remove("winner").await.unwrap();
+        undo().await.unwrap();
+        assert_eq!(b.set::<String>("k").contains("loser"), Ok(true));
     }
 }
