@@ -5,7 +5,8 @@ use crate::common::{TEST_TIMEOUT, cut_apart, heal_all, transact, until, until_he
 use crate::database::pair;
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
-use tombolo::{Ack, Consistency, Database, ResolveError, WriteError};
+use tombolo::conflict::ResolveError;
+use tombolo::{Ack, Consistency, Database, WriteError};
 use tombolo_node::{Call, Transaction, TransactionError};
 use tombolo_world::{apply, simulated};
 
