@@ -534,16 +534,24 @@ impl ServerState {
     /// Waits until this node knows the table of every database number. The Raft log assigns the
     /// numbers of strict tables. So if any database is strict, this also waits until this node has
     /// applied all committed entries (a read barrier).
+    ///
+    /// A barrier needs a strict table. If the settings make a database strict and this node has no
+    /// strict table yet, this opens that database as `SELECT` does: the node may be cut off from a
+    /// majority that has already created the database.
     pub(crate) async fn databases_known(&self) -> Result<(), Failure> {
         self.look_up(None).await?;
         self.numbers_known().await?;
         let databases = self.databases();
-        let has_fixed = !self.settings.strict_databases.is_empty();
+        let fixed = self.settings.strict_databases.first().copied();
         let counts = |table: &RawTable| {
             table.backend().has_logged_catalog()
-                && (has_fixed || databases.iter().any(|name| name == table.name()))
+                && (fixed.is_some() || databases.iter().any(|name| name == table.name()))
         };
-        let Some(strict) = self.node.raw_tables().into_iter().find(counts) else { return Ok(()) };
+        let strict = match (self.node.raw_tables().into_iter().find(counts), fixed) {
+            (Some(strict), _) => strict,
+            (None, Some(number)) => self.open_database(number).await?,
+            (None, None) => return Ok(()),
+        };
         strict.barrier(self.settings.ack_timeout).await.map_err(|error| {
             let name = strict.name();
             Failure::Other(format!("TRYAGAIN the strict table {name:?} cannot be read: {error}"))

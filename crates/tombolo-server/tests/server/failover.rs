@@ -111,7 +111,7 @@ fn a_node_that_cannot_serve_strict_tables_leaves_the_clients_to_one_that_can() {
     retry_until_ok(&mut fleet["n1"].connect(), LOCKS);
     fleet.until_voters("n3", "n1 n2 n3");
     sleep(Duration::from_secs(2));
-    let leader = fleet.group("n1").leader.unwrap();
+    let leader = fleet.leader("n1");
     let follower = if leader == "n1" { "n2" } else { "n1" };
     fleet[follower].node.admin().cut(&leader).unwrap();
     until("the follower is no candidate", || {

@@ -94,7 +94,7 @@ fn a_flushall_that_waits_for_a_heal_empties_a_database_that_the_majority_has_mad
     let fleet = Fleet::with("n1 n2 n3", settings);
     fleet["n1"].connect().ask("tombolo create first consistency strict", "+OK|");
     fleet.until_voters("n3", "n1 n2 n3");
-    let cut_off = if fleet.group("n1").leader.unwrap() == "n3" { "n2" } else { "n3" };
+    let cut_off = if fleet.leader("n1") == "n3" { "n2" } else { "n3" };
     fleet.isolate(cut_off);
     let mut worker = fleet.database("n1", 7);
     worker.ask("set job 1", "+OK|");
@@ -104,6 +104,14 @@ fn a_flushall_that_waits_for_a_heal_empties_a_database_that_the_majority_has_mad
     fleet.heal();
     assert_eq!(operator.reply(), "OK");
     assert_eq!(worker.call("get job"), Value::Null);
+}
+
+#[apply(simulated)]
+fn a_minority_refuses_flushall_even_if_it_has_no_strict_table_yet() {
+    let settings = RespSettings { strict_databases: vec![7], ..RespSettings::default() };
+    let fleet = Fleet::with("n1 n2 n3", settings);
+    fleet.isolate("n3");
+    fleet["n3"].connect().refused("flushall", &["TRYAGAIN"]);
 }
 
 #[apply(simulated)]

@@ -198,7 +198,7 @@ fn pair() -> (Fleet, [&'static str; 2]) {
     let fleet = counting("n1 n2");
     ["n1", "n2"].iter().for_each(|name| fleet.until_voters(name, "n1 n2"));
     sleep(Duration::from_secs(2));
-    let leads = fleet.group("n1").leader.unwrap() == "n1";
+    let leads = fleet.leader("n1") == "n1";
     (fleet, if leads { ["n1", "n2"] } else { ["n2", "n1"] })
 }
 

@@ -121,6 +121,13 @@ impl Fleet {
         self[name].node.status().strict.unwrap_or_default()
     }
 
+    /// Waits until a node knows the Raft leader, and returns the leader's name.
+    #[track_caller]
+    pub fn leader(&self, name: &str) -> String {
+        until("the node knows a leader", || self.group(name).leader.is_some());
+        self.group(name).leader.unwrap()
+    }
+
     /// Waits until a node sees exactly these voters.
     #[track_caller]
     pub fn until_voters(&self, name: &str, voters: &str) {
