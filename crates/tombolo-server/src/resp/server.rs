@@ -537,7 +537,8 @@ impl ServerState {
     ///
     /// A barrier needs a strict table. If the settings make a database strict and this node has no
     /// strict table yet, this opens that database as `SELECT` does: the node may be cut off from a
-    /// majority that has already created the database.
+    /// majority that has already created the database. For the same reason, a node without a strict
+    /// database fails while a number is reserved for one.
     pub(crate) async fn databases_known(&self) -> Result<(), Failure> {
         self.look_up(None).await?;
         self.numbers_known().await?;
@@ -550,7 +551,9 @@ impl ServerState {
         let strict = match (self.node.raw_tables().into_iter().find(counts), fixed) {
             (Some(strict), _) => strict,
             (None, Some(number)) => self.open_database(number).await?,
-            (None, None) => return Ok(()),
+            (None, None) => {
+                return Ok((1..DATABASES).try_for_each(|it| check_not_strict(&self.node, it))?);
+            }
         };
         strict.barrier(self.settings.ack_timeout).await.map_err(|error| {
             let name = strict.name();

@@ -114,6 +114,17 @@ fn a_minority_refuses_flushall_even_if_it_has_no_strict_table_yet() {
     fleet["n3"].connect().refused("flushall", &["TRYAGAIN"]);
 }
 
+/// n3 has confirmed the reservation of the number 7, so the other nodes may have created that
+/// database since.
+#[apply(simulated)]
+fn a_minority_refuses_flushall_and_exports_while_a_number_is_reserved() {
+    let fleet = Fleet::new("n1 n2 n3");
+    let _reservation = task::block_on(fleet["n1"].node.admin().reserve(7)).unwrap();
+    fleet.isolate("n3");
+    fleet["n3"].connect().refused("flushall", &["TRYAGAIN"]);
+    fleet["n3"].connect().refused("sync", &["TRYAGAIN"]);
+}
+
 #[apply(simulated)]
 fn a_node_that_lost_its_disk_makes_no_other_table_of_a_number() {
     let mut fleet = locked();
