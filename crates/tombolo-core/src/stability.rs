@@ -72,12 +72,12 @@ impl NodeReports {
         latest
     }
 
-    fn add(&mut self, changes: &VersionVector, fingerprint: u64, now: Millis) {
+    fn add(&mut self, changes: &VersionVector, fingerprint: Option<u64>, now: Millis) {
         // Reports may be reordered or relayed by several nodes, so drop the components that are
         // known already.
         let news = changes.iter().filter(|(origin, seq)| *seq > self.seq_of(*origin));
         let news: VersionVector = news.collect();
-        self.fingerprint = fingerprint;
+        self.fingerprint = fingerprint.unwrap_or(self.fingerprint);
         if self.waiting.is_empty() {
             assert!(self.later.is_empty(), "changes are later only behind waiting ones");
             self.waiting = news;
@@ -114,11 +114,12 @@ impl Stability {
     }
 
     /// Adds a report: the node `about` has seen `changes`, in addition to its earlier reports.
+    /// Without a `fingerprint`, the node's last one stays.
     pub fn on_report<S: Store>(
         &mut self,
         about: Incarnation,
         changes: &VersionVector,
-        fingerprint: u64,
+        fingerprint: Option<u64>,
         replica: &Replica<S>,
         now: Millis,
     ) {

@@ -53,7 +53,8 @@
 //!
 //! In a zonal table, the missing writes should cross the network between two sites only once. So
 //! only the leader of a site syncs with the peers of other sites, one after the other
-//! (rule "Sites"). For its followers, the leader is the *gateway* to those peers.
+//! (rule "Sites"). For its followers, the leader is the *gateway* to those peers. A follower syncs
+//! with such a peer itself only if its leader has no link to the peer.
 //!
 //! # The initial sync
 //!
@@ -300,8 +301,8 @@ impl Replication {
     }
 
     /// Pauses a table. It drops ops meanwhile, so each peer must be synced again afterwards.
-    pub(super) fn pause(&mut self, cx: &Context<impl TableHost>, id: TableId) {
-        cx.catalog.with(id, |table| table.pause());
+    pub(super) fn pause(&mut self, cx: &mut Context<impl TableHost>, id: TableId) {
+        cx.catalog.set_paused(id, true);
         let state = self.of(id);
         state.initial_sync.end_all_parts();
         state.peers.values_mut().for_each(|synced| *synced = false);
@@ -316,7 +317,7 @@ impl Replication {
         id: TableId,
         is_open: impl Fn(Incarnation) -> bool,
     ) {
-        cx.catalog.with(id, |table| table.unpause());
+        cx.catalog.set_paused(id, false);
         if self.is_past_initial_sync(cx, id) {
             let peers: Vec<Incarnation> = self[id].peers().collect();
             peers.into_iter().for_each(|peer| self.request_sync(cx, now, peer, id));
@@ -1038,10 +1039,11 @@ impl TableReplication {
             // A follower syncs with another site itself only if its leader has no link to the peer.
             // Links come up one by one after a partition, so give the leader some time to establish
             // that link.
-            let is_cut = cx.nodes.find(leader).is_none_or(|it| !it.node.linked_to.contains(&peer));
-            let behind = cx.catalog.with(id, |table| table.behind(peer, now));
+            let timeout = cx.settings.sync_timeout;
+            let is_needed = may_have_unreported(cx, id, peer)
+                || cx.catalog.with(id, |table| table.behind(peer, now)) >= timeout;
             let linked = cx.links.get(peer).map_or(0, |link| now.since(link.since));
-            if !is_cut || behind.min(linked) < cx.settings.sync_timeout {
+            if has_link(cx, leader, peer) || !is_needed || linked < timeout {
                 return false;
             }
         }
@@ -1058,16 +1060,20 @@ impl TableReplication {
 
     /// In a zonal table, notes that this node's leader fetches the writes of the peers in other
     /// sites. Those peers stay marked as not synced, so that this node syncs with each of them if
-    /// it ever leads.
+    /// it ever leads. The offer of a peer stays valid if the leader has no link to that peer.
     fn leave_to_leader(&mut self, cx: &Context<impl TableHost>, id: TableId) {
         if !cx.catalog[id].config.is_zonal() {
             return;
         }
-        let remote = self.peers().filter(|peer| self.gateway_to(cx, id, *peer).is_some());
-        for peer in remote.collect::<Vec<_>>() {
+        let remote = self.peers().filter_map(|peer| Some((peer, self.gateway_to(cx, id, peer)?)));
+        for (peer, leader) in remote.collect::<Vec<_>>() {
             self.peers.insert(peer, false);
             cx.catalog.with(id, |table| {
-                table.decline_offer(peer);
+                if has_link(cx, leader, peer) {
+                    table.decline_offer(peer);
+                } else if table.has_offer(peer) {
+                    table.require_resync(peer);
+                }
                 if let Some(first) = self.caught_up.get_mut(&peer) {
                     first.take_if(|writes| table.origins().covers_all(writes));
                 }
@@ -1083,8 +1089,21 @@ impl TableReplication {
         id: TableId,
         peer: Incarnation,
     ) -> bool {
-        self.gateway_to(cx, id, peer).is_some() && self.has_content_of(cx, id, peer)
+        let suffices = |leader| has_link(cx, leader, peer) || !may_have_unreported(cx, id, peer);
+        self.gateway_to(cx, id, peer).is_some_and(suffices) && self.has_content_of(cx, id, peer)
     }
+}
+
+/// Returns true if the gossip of `node` says that `node` is linked with `peer`.
+fn has_link(cx: &Context<impl TableHost>, node: Incarnation, peer: Incarnation) -> bool {
+    cx.nodes.find(node).is_some_and(|it| it.node.linked_to.contains(&peer))
+}
+
+/// Returns true if `peer` may have records that its reports do not show: it has offered a sync, or
+/// a [resync](Table::nodes_to_resync) with it is due.
+fn may_have_unreported(cx: &Context<impl TableHost>, id: TableId, peer: Incarnation) -> bool {
+    cx.catalog
+        .with(id, |table| table.has_offer(peer) || table.nodes_to_resync().any(|it| it == peer))
 }
 
 /// Applies the buffered ops of a table that no longer have to wait, and acknowledges them. An op

@@ -55,6 +55,9 @@ pub(super) struct CatalogEntry {
     /// such a table does not make the node unready.
     pub(super) is_late: bool,
     pub(super) writable: bool,
+    /// A copy of [`Table::is_paused`]. Readiness checks read it for all tables several times a
+    /// second, which would be expensive if they had to lock each table.
+    pub(super) is_paused: bool,
     /// The linked peers whose config is incompatible: neither config can be altered into the other.
     pub(super) mismatches: BTreeMap<Incarnation, Mismatch>,
 }
@@ -205,10 +208,24 @@ impl<T: TableHost> Catalog<T> {
             created: now,
             is_late,
             writable: false,
+            is_paused: false,
             mismatches: BTreeMap::new(),
         };
         self.tables.insert(id, entry);
         id
+    }
+
+    /// Pauses or resumes a table.
+    pub(super) fn set_paused(&mut self, id: TableId, pause: bool) {
+        let is_paused = self.with(id, |table| {
+            if pause {
+                table.pause()
+            } else {
+                table.unpause()
+            }
+            table.is_paused()
+        });
+        self.of(id).is_paused = is_paused;
     }
 
     /// Removes a table.

@@ -228,7 +228,7 @@ impl<T: TableHost> Context<T> {
     }
 
     pub(super) fn is_paused(&self, id: TableId) -> bool {
-        self.catalog.with(id, |table| table.is_paused())
+        self.catalog[id].is_paused
     }
 
     /// Requests a sync, unless the table is paused or a sync with this peer is already running.

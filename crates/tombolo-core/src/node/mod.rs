@@ -283,20 +283,7 @@ impl<T: TableHost> Node<T> {
             Message::Ack { table, seq } => cx.catalog.with(table, |it| it.on_ack(from, seq)),
             Message::Sync { table, session, body } => self.on_sync(now, from, table, session, body),
             Message::Report { table, about, seen, fingerprint } => {
-                // `on_report` is true if the report shows writes whose origin sends no ops to this
-                // node. Only a sync with the sender can bring those writes. But do not sync if the
-                // sender is a *rival*: it has the writes of another side of a partition, and the
-                // merge with that side still needs a decision.
-                if cx.catalog.with(table, |it| it.on_report(about, &seen, fingerprint, now))
-                    && !self.merge_control(now).is_rival(from, table)
-                {
-                    self.replication.request_sync(&mut self.cx, now, from, table);
-                }
-                // A forwarded report says nothing about its sender.
-                if about == from {
-                    self.replication.on_own_report(&self.cx, table, from);
-                    self.merge_control(now).on_own_seen(from, table);
-                }
+                self.on_report(now, from, table, about, &seen, fingerprint);
             }
             Message::MergeBlocked { table, nodes, lowest, must_block } => {
                 self.on_merge_blocked(now, from, table, must_block);
@@ -325,6 +312,35 @@ impl<T: TableHost> Node<T> {
                 cx.clocks.on_request(now, from, sent_at, &mut cx.effects)
             }
             Message::ClockReply { sent_at, wall } => cx.clocks.on_reply(now, from, sent_at, wall),
+        }
+    }
+
+    /// Handles a report about the node `about`, which `from` has sent or forwarded.
+    fn on_report(
+        &mut self,
+        now: Millis,
+        from: Incarnation,
+        table: TableId,
+        about: Incarnation,
+        seen: &VersionVector,
+        fingerprint: u64,
+    ) {
+        // A linked node sends its own reports, which may have overtaken a forwarded one.
+        let is_latest = about == from || !self.replication[table].has_peer(about);
+        let fingerprint = is_latest.then_some(fingerprint);
+        let needs_sync =
+            self.cx.catalog.with(table, |it| it.on_report(about, seen, fingerprint, now));
+        // The report may show writes whose origin sends no ops to this node. Only a sync with the
+        // sender can bring those writes. But do not sync if the sender is a *rival*: it has the
+        // writes of another side of a partition, and the merge with that side still needs a
+        // decision.
+        if needs_sync && !self.merge_control(now).is_rival(from, table) {
+            self.replication.request_sync(&mut self.cx, now, from, table);
+        }
+        // A forwarded report says nothing about its sender.
+        if about == from {
+            self.replication.on_own_report(&self.cx, table, from);
+            self.merge_control(now).on_own_seen(from, table);
         }
     }
 
@@ -409,7 +425,7 @@ impl<T: TableHost> Node<T> {
             if !entry.mismatches.is_empty() {
                 missing.push(UnreadyReason::Mismatch(id));
             }
-            if cx.is_paused(id) {
+            if entry.is_paused {
                 missing.push(UnreadyReason::Paused(id));
             } else if !entry.writable && !entry.is_late {
                 missing.push(UnreadyReason::InitialSync(id));
@@ -1281,7 +1297,7 @@ impl<T: TableHost> Node<T> {
     /// the ops of its peers, so it needs a new sync with every peer afterwards.
     pub fn pause(&mut self, id: TableId) {
         if self.cx.catalog.has(id) {
-            self.replication.pause(&self.cx, id);
+            self.replication.pause(&mut self.cx, id);
             self.cx.wake(id);
         }
     }

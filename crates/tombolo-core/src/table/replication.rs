@@ -615,6 +615,8 @@ impl<S: Store> Table<S> {
     }
 
     /// Applies a report: the node `about` has seen `changes`, in addition to its earlier reports.
+    /// Pass no `fingerprint` if a newer report may have overtaken this one. The old fingerprint
+    /// would not match the newer `seen`, and equal replicas would seem to differ.
     ///
     /// Returns true if `about` has a write that this node lacks, and whose origin sends no ops
     /// here. Only a sync with the sender of the report will bring that write.
@@ -622,7 +624,7 @@ impl<S: Store> Table<S> {
         &mut self,
         about: Incarnation,
         changes: &VersionVector,
-        fingerprint: u64,
+        fingerprint: Option<u64>,
         now: Millis,
     ) -> bool {
         let me = self.me();
@@ -813,7 +815,9 @@ impl<S: Store> Table<S> {
         // The beginning of a response is also the peer's first report. Later reports only name what
         // has changed since.
         if let Some(seen) = self.syncs.on_begin(peer, session, begin, now) {
-            self.on_report(peer, &seen, begin.fingerprint, now);
+            let is_latest =
+                self.reported(peer).is_none_or(|(reported, _)| seen.includes(&reported));
+            self.on_report(peer, &seen, is_latest.then_some(begin.fingerprint), now);
         }
     }
 
@@ -929,6 +933,14 @@ impl<S: Store> Table<S> {
     /// [resync](Table::nodes_to_resync).
     pub(crate) fn has_offer(&self, peer: Incarnation) -> bool {
         self.syncs.has_offer(peer)
+    }
+
+    /// Makes a [resync](Table::nodes_to_resync) with `peer` due. Unlike an offer, a resync stays due
+    /// if its sync breaks off.
+    pub(crate) fn require_resync(&mut self, peer: Incarnation) {
+        if self.nodes().contains(&peer) {
+            self.syncs.require_resyncs([peer].into_iter());
+        }
     }
 
     /// Ignores the invitation of `peer` to request a sync, because `peer` is in another site. This

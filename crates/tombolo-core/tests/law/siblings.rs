@@ -162,7 +162,7 @@ proptest! {
         left.table.set_nodes(ORIGINS.into_iter().collect());
         for (node, at) in at.iter().enumerate() {
             let seen = &history.seen[node][(*at).min(history.seen[node].len() - 1)];
-            left.table.on_report(ORIGINS[node], seen, 0, NOW);
+            left.table.on_report(ORIGINS[node], seen, None, NOW);
         }
         let mut expected = BTreeSet::new();
         for key in left.snapshot().entries.into_keys() {

@@ -167,7 +167,7 @@ impl Pair {
                     Some(origin) => (*origin, at.get(&history.seen[*about]).clone()),
                     None => (other.id, other.table.seen()),
                 };
-                replica.table.on_report(about, &seen, 0, now);
+                replica.table.on_report(about, &seen, None, now);
             }
             Act::Break => self.part(),
             // Clocks differ by at most 1,000 ms, so the swept values have expired on every clock by

@@ -41,7 +41,7 @@ fn a_burst_of_deletes_raises_an_alarm_only_if_a_node_does_not_confirm_it() {
 
     delete(&mut table, 100_000);
     assert_eq!(overrun_at(&mut table, NOW.plus(11_000)), 100_000);
-    table.on_report(PEER, &table.seen(), 0, NOW.plus(12_000));
+    table.on_report(PEER, &table.seen(), None, NOW.plus(12_000));
     assert_eq!(overrun_at(&mut table, NOW.plus(30_000)), 100_000);
 
     // The peer is back from a partition, and its writes have yet to be merged.

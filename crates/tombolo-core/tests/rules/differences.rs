@@ -2,8 +2,8 @@
 
 use crate::memory::{Memory, NOW, linked, me, peer};
 use tombolo_core::{
-    Change, ConfigHistory, Effect, Event, Message, Millis, Node, Notice, SweepScope, TableConfig,
-    TableHost, TableId,
+    Change, ConfigHistory, Effect, Event, Message, Millis, Node, NodeId, Notice, SweepScope,
+    TableConfig, TableHost, TableId,
 };
 
 /// Lets so many seconds pass. Returns the number of notices that the table differs.
@@ -67,4 +67,28 @@ fn a_peer_that_is_still_freeing_cleared_elements_is_no_lasting_difference() {
         assert_eq!(notices(&mut node, &mut now, 1), 0);
     }
     assert!(notices(&mut node, &mut now, 10) > 0, "the peer has come to rest");
+}
+
+/// While the links come up after a partition, a third node may still forward an old report.
+#[test]
+fn a_forwarded_report_does_not_replace_the_fingerprint_of_a_linked_peer() {
+    let mut node = linked();
+    let third = NodeId { name: "third".into(), started: 1 };
+    let (about, forwarder) = (peer().incarnation(), third.incarnation());
+    node.handle(NOW, Event::Linked { peer: third, site: String::new(), nodes: Vec::new() });
+    let config = TableConfig::last_writer_wins();
+    let message =
+        Message::TableConfig { name: "t".into(), config, history: ConfigHistory::default() };
+    node.handle(NOW, Event::Received { from: about, message });
+    let table = TableId::of("t");
+    let reports = [b"a", b"b"].map(|key| {
+        node.tables().with(table, |it| {
+            it.write(NOW, key, Change::Put { value: b"v", expires: None, owner: None });
+            Message::Report { table, about, seen: it.seen(), fingerprint: it.fingerprint() }
+        })
+    });
+    let [older, newer] = reports;
+    node.handle(NOW, Event::Received { from: about, message: newer });
+    node.handle(NOW, Event::Received { from: forwarder, message: older });
+    assert_eq!(notices(&mut node, &mut { NOW }, 10), 0);
 }

@@ -101,9 +101,26 @@ fn another_key_value_or_expiry_under_the_same_dot_is_detected() {
     for (number, change) in changes.into_iter().enumerate() {
         let [writer, other] = &mut pair(change);
         assert_ne!(writer.fingerprint(), other.fingerprint(), "change {number}");
-        writer.on_report(OTHER, &other.seen(), other.fingerprint(), NOW);
+        writer.on_report(OTHER, &other.seen(), Some(other.fingerprint()), NOW);
         assert!(writer.differs(OTHER), "change {number}");
     }
+}
+
+/// Reports use another connection than sync responses, so a report can overtake a response.
+#[test]
+fn the_beginning_of_an_older_response_does_not_replace_a_newer_fingerprint() {
+    let mut tables = pair(|_, _| ());
+    let [writer, other] = &mut tables;
+    let (session, body) = writer.request_sync(OTHER, SyncGoal::Merge, Vec::new(), NOW);
+    let SyncBody::Request(request) = body else { panic!("a sync starts with a request") };
+    let SyncBody::Begin(begin) = other.begin_response(WRITER, session, request) else {
+        panic!("the response has a beginning")
+    };
+    write(&mut tables, b"second", |_, _| ());
+    let [writer, other] = &mut tables;
+    writer.on_report(OTHER, &other.seen(), Some(other.fingerprint()), NOW);
+    writer.on_begin(OTHER, session, &begin, NOW);
+    assert!(!writer.differs(OTHER));
 }
 
 #[test]

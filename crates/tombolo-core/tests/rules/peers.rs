@@ -102,10 +102,10 @@ fn a_report_makes_nothing_stable_while_writes_of_its_sender_are_missing() {
     node.tables().with(table, |table| {
         table.set_nodes([other].into());
         table.write(NOW, b"k", Change::Put { value: b"v", expires: None, owner: None });
-        table.on_report(other, &[(own, 1)].into_iter().collect(), 0, NOW);
+        table.on_report(other, &[(own, 1)].into_iter().collect(), None, NOW);
         assert_eq!(table.stable(own), 1);
         table.write(NOW, b"k", Change::Delete);
-        table.on_report(other, &[(own, 2), (other, 1)].into_iter().collect(), 0, NOW);
+        table.on_report(other, &[(own, 2), (other, 1)].into_iter().collect(), None, NOW);
         assert_eq!(table.stable(own), 1);
     });
 }

@@ -58,9 +58,14 @@ impl Contacts {
         let mut last_contact = None;
         let mut indirect = BTreeSet::new();
         for node in table.nodes().iter().copied() {
-            let first = || Contact { awaited: table.seen(), time: now, ..Contact::default() };
+            let first = || Contact {
+                awaited: table.seen(),
+                awaited_at: now,
+                time: now,
+                ..Contact::default()
+            };
             let contact = self.nodes.entry(node).or_insert_with(first);
-            contact.update(table, node, now);
+            contact.update(table, node, now, round_ms);
             contact
                 .count_indirect_round(table.nodes_to_resync().any(|it| it == node), has_lost_node);
             indirect.extend(contact.has_passed_on_writes().then_some(node));
@@ -116,6 +121,8 @@ struct Contact {
     /// The writes that the other node must report next to count as keeping up. This is this node's
     /// version vector at the time when the other node last passed this test, or was first seen.
     awaited: VersionVector,
+    /// The time at which `awaited` was set.
+    awaited_at: Millis,
     /// The last `awaited` vector that the other node's reports have covered. The other node is
     /// known to have these writes.
     confirmed: VersionVector,
@@ -158,7 +165,13 @@ impl Contact {
         self.indirect_rounds = if begins_anew { 0 } else { self.indirect_rounds + 1 };
     }
 
-    fn update<S: Store>(&mut self, table: &Table<S>, node: Incarnation, now: Millis) {
+    fn update<S: Store>(
+        &mut self,
+        table: &Table<S>,
+        node: Incarnation,
+        now: Millis,
+        round_ms: u64,
+    ) {
         // The clock may have been set back.
         self.time = self.time.min(now);
         let is_linked = table.is_attached(node);
@@ -169,7 +182,12 @@ impl Contact {
             self.missed_rounds += 1;
             return;
         }
-        self.has_kept_up = std::mem::take(&mut self.missed_rounds) < ABSENT_AFTER_ROUNDS;
+        // No rounds run while the table is paused or the process is suspended. If the node has no
+        // link now, its confirmation may date from the beginning of such a pause.
+        let waited = now.since(std::mem::replace(&mut self.awaited_at, now));
+        let is_recent = is_linked || waited <= (ABSENT_AFTER_ROUNDS + 1) * round_ms;
+        self.has_kept_up =
+            std::mem::take(&mut self.missed_rounds) < ABSENT_AFTER_ROUNDS && is_recent;
         let reported = table.reported(node).map(|(seen, _)| seen);
         // In a table without new writes, even the last report of a crashed node covers all writes,
         // and the node would seem to keep up. So the report counts only if the other node is
@@ -370,5 +388,30 @@ impl LeaseContacts {
             node.is_awaited &= now.0.abs_diff(node.since.0) < table.limits().forgotten_wait;
         }
         nodes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tombolo_core::{BTreeStore, Change, ConfigHistory, TableConfig, TableLimits};
+
+    /// No rounds run while a table is paused, or while its process is suspended.
+    #[test]
+    fn a_report_from_before_a_long_pause_does_not_make_an_unlinked_node_present() {
+        let [me, other] = [1, 2].map(Incarnation);
+        let config = TableConfig::last_writer_wins();
+        let (store, limits) = (BTreeStore::default(), TableLimits::default());
+        let mut table = Table::new(me, store, limits, &config, ConfigHistory::default());
+        table.set_nodes([other].into());
+        let mut contacts = Contacts::default();
+        let mut is_present_at = |second: u64| {
+            let now = Millis(1_000 * second);
+            table.write(now, b"k", Change::Put { value: b"v", expires: None, owner: None });
+            let absence = contacts.observe(&table, now, 1_000).absence;
+            table.on_report(other, &table.seen(), Some(table.fingerprint()), now);
+            absence.is_none()
+        };
+        assert_eq!([1, 2, 3, 600, 601].map(&mut is_present_at), [false, true, true, false, true]);
     }
 }

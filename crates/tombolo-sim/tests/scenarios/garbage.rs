@@ -822,6 +822,47 @@ fn a_reset_waits_for_an_increment_that_a_third_node_passes_on() {
     scenario(4, &script);
 }
 
+/// Node 0 leads one site, and has no link to node 3 of the other site. Node 1 crashes while only
+/// node 3 has its last increment, beyond a gap. So only node 0's follower, node 2, can fetch it.
+/// `then` runs once node 1 is forgotten.
+fn with_an_increment_that_only_a_follower_can_fetch(before: &str, then: &str) {
+    let busy = "send 0 SET k1 a \n wait 5 \n".repeat(400);
+    let script = format!(
+        "separate-pieces \n database consistency=zonal \n sites 2
+         start all \n wait 60 \n link all \n wait 300
+         send 0 SET k1 a \n send 1 INCRBY k0 100 \n wait 60
+         cut 1 0 \n cut 1 2 \n cut 1 3 \n unlink 1 0 \n unlink 1 2 \n unlink 1 3
+         down 1 0 \n down 1 2 \n down 1 3 \n cut 0 3 \n unlink 0 3 \n wait 400
+         send 1 INCRBY k0 1
+         send 0 DEL k0 \n wait 600
+         {before}
+         heal 1 3 \n link 1 3 \n sync-until 3 1 ended
+         crash 1 \n wait 60
+         read 0 EXISTS k0 = 0 \n read 3 GET k0 = 1
+         forget 0 1
+         {then}
+         {busy}
+         read 0 GET k0 = 1 \n read 3 GET k0 = 1
+         settle
+         read 0 GET k0 = 1"
+    );
+    scenario(4, &script);
+}
+
+#[test]
+fn a_follower_accepts_an_offer_of_another_site_that_its_leader_cannot_get() {
+    with_an_increment_that_only_a_follower_can_fetch("", "");
+}
+
+/// Node 3 sends its offer while it has no link to node 2 either.
+#[test]
+fn a_follower_resyncs_with_a_node_of_another_site_that_its_leader_cannot_reach() {
+    with_an_increment_that_only_a_follower_can_fetch(
+        "cut 2 3 \n unlink 2 3",
+        "forget 3 1 \n wait 100 \n heal 2 3 \n link 2 3",
+    );
+}
+
 /// Node 0 reaches node 2 only through node 1, so no resync with node 2 is possible. The reset waits
 /// for 30 rounds of garbage collection, and is then freed.
 #[test]
