@@ -223,6 +223,24 @@ fn read_config_versions(reader: &mut FieldReader<'_>) -> DecodeResult<ConfigHist
 mod tests {
     use super::*;
 
+    #[test]
+    fn a_table_in_a_backup_had_fragments_only_if_their_number_is_above_one() {
+        const TTL: u8 = 100;
+        let ttl = Some(Duration::from_millis(TTL.into()));
+        let mut bytes = Vec::new();
+        encode_backup_config(
+            &mut bytes,
+            "t",
+            &TableConfig { ttl, ..TableConfig::last_writer_wins() },
+        );
+        let frame = &mut bytes[crate::framing::LENGTH_BYTES..];
+        // The number of fragments follows the TTL.
+        let number = 1 + frame.iter().position(|byte| *byte == TTL).unwrap();
+        assert!(!decode_backup_config(frame).unwrap().had_fragments);
+        frame[number] = 2;
+        assert!(decode_backup_config(frame).unwrap().had_fragments);
+    }
+
     // The matches have no wildcard, so adding a variant fails to compile until it has a tag.
     #[test]
     #[deny(clippy::wildcard_enum_match_arm)]
