@@ -907,7 +907,8 @@ impl TableReplication {
             let is_busy = is_first && peers.keys().any(|peer| table.sync_activity(*peer).is_some());
             for peer in sources {
                 let was_idle = table.sync_activity(peer).is_none();
-                let stuck = table.abandon_stalled_sync(peer, now, sync_timeout);
+                let last_arriving = cx.links.last_arriving(peer);
+                let stuck = table.abandon_stalled_sync(peer, last_arriving, now, sync_timeout);
                 if table.sync_activity(peer).is_none() {
                     initial_sync.end_part(peer);
                 }

@@ -655,8 +655,7 @@ impl<T: TableHost> MergeControl<'_, T> {
             BlockStage::Overriding => SyncGoal::Override,
             _ => return,
         };
-        let timeout = self.cx.settings.sync_timeout;
-        self.cx.catalog.with(id, |table| table.abandon_stalled_sync(peer, self.now, timeout));
+        self.cx.abandon_stalled_sync(self.now, peer, id);
         self.cx.start_sync(self.now, peer, id, goal);
     }
 
@@ -856,8 +855,7 @@ impl<T: TableHost> MergeControl<'_, T> {
         }
         self.note_shortfall(peer, id, |blocked| blocked.need = Some(UnmetNeed { missing, ..need }));
         if self.now >= need.due {
-            let timeout = self.cx.settings.sync_timeout;
-            self.cx.catalog.with(id, |table| table.abandon_stalled_sync(peer, self.now, timeout));
+            self.cx.abandon_stalled_sync(self.now, peer, id);
             self.cx.start_sync(self.now, peer, id, SyncGoal::Estimate);
         }
     }

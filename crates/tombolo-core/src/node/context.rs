@@ -231,6 +231,13 @@ impl<T: TableHost> Context<T> {
         self.catalog[id].is_paused
     }
 
+    /// Abandons the table's sync with `peer`, if that sync has had no message for `sync_timeout`.
+    pub(super) fn abandon_stalled_sync(&self, now: Millis, peer: Incarnation, id: TableId) {
+        let (last_arriving, timeout) = (self.links.last_arriving(peer), self.settings.sync_timeout);
+        self.catalog
+            .with(id, |table| table.abandon_stalled_sync(peer, last_arriving, now, timeout));
+    }
+
     /// Requests a sync, unless the table is paused or a sync with this peer is already running.
     pub(super) fn start_sync(
         &mut self,

@@ -22,6 +22,9 @@ pub(super) struct Link {
     /// The time at which `join` was first set. By then, the peer had sent the configs of all tables
     /// that it had.
     pub(super) all_configs_received: Option<Millis>,
+    /// The time of the last [`Event::Arriving`](super::Event::Arriving) from the peer. The link keeps
+    /// this time for all tables, because a busy node gets many such events.
+    last_arriving: Millis,
     /// True if the peer has announced that it leaves, and still waits for this node's message
     /// `Released`, which says that no request depends on the peer any more.
     is_leaving: bool,
@@ -51,6 +54,7 @@ impl Links {
             is_remote,
             join: None,
             all_configs_received: None,
+            last_arriving: Millis(0),
             is_leaving: false,
             has_released: false,
         };
@@ -71,6 +75,17 @@ impl Links {
             link.join = Some(state);
             link.all_configs_received.get_or_insert(now);
         }
+    }
+
+    /// Records that the messages of `peer` are late but not lost.
+    pub(super) fn on_arriving(&mut self, now: Millis, peer: Incarnation) {
+        self.up.entry(peer).and_modify(|link| link.last_arriving = now);
+    }
+
+    /// Returns the last time at which the messages of `peer` were known to be late but not lost. A
+    /// sync with `peer` counts as active until then.
+    pub(super) fn last_arriving(&self, peer: Incarnation) -> Millis {
+        self.get(peer).map_or(Millis(0), |link| link.last_arriving)
     }
 
     pub(super) fn is_remote(&self, peer: Incarnation) -> bool {

@@ -204,13 +204,7 @@ impl<T: TableHost> Node<T> {
             Event::Dialled { address, met } => {
                 membership.on_dialled(cx, replication, now, &address, met);
             }
-            // Keep the running syncs with the peer from timing out. Only the *awake* tables, those
-            // that ticks still visit, can have a running sync.
-            Event::Arriving { from } => {
-                for id in cx.active_tables.awake() {
-                    cx.catalog.with(*id, |table| table.note_activity(from, now));
-                }
-            }
+            Event::Arriving { from } => cx.links.on_arriving(now, from),
             Event::LinksSampled(samples) => cx.on_links_sampled(now, &samples),
             Event::Woken { paused } => cx.liveness.resumed(paused, now),
             Event::Resumed { peer, table } => {

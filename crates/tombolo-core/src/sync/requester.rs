@@ -399,14 +399,6 @@ impl Syncs {
         self.open.get(&peer).map(|open| open.last_activity)
     }
 
-    /// Records that a message of `peer` is arriving. It may belong to the open sync, which
-    /// therefore must not time out.
-    pub fn note_activity(&mut self, peer: Incarnation, now: Millis) {
-        if let Some(open) = self.open.get_mut(&peer) {
-            open.last_activity = now;
-        }
-    }
-
     /// The goal of the running sync with `peer`. `None` unless `session` is the number of that
     /// sync.
     pub fn goal(&self, peer: Incarnation, session: u64) -> Option<SyncGoal> {

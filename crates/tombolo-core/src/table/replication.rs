@@ -724,12 +724,6 @@ impl<S: Store> Table<S> {
         self.syncs.last_activity(peer)
     }
 
-    /// Records that a message of `peer` is arriving. It may belong to the open sync, which
-    /// therefore must not time out.
-    pub fn note_activity(&mut self, peer: Incarnation, now: Millis) {
-        self.syncs.note_activity(peer, now);
-    }
-
     /// The goal of the running sync with `peer`. `None` unless `session` is the number of that
     /// sync.
     pub fn goal(&self, peer: Incarnation, session: u64) -> Option<SyncGoal> {
@@ -797,9 +791,17 @@ impl<S: Store> Table<S> {
 
     /// Returns true if the sync with `peer` has had no message for `timeout` milliseconds, and then
     /// abandons it. A sync whose entire response has arrived needs no more messages, so it is not
-    /// abandoned.
-    pub fn abandon_stalled_sync(&mut self, peer: Incarnation, now: Millis, timeout: u64) -> bool {
-        let is_silent = self.sync_activity(peer).is_some_and(|last| now.since(last) >= timeout);
+    /// abandoned. The time before `last_arriving` does not count, because the peer's messages were
+    /// only [late](crate::Event::Arriving) until then.
+    pub fn abandon_stalled_sync(
+        &mut self,
+        peer: Incarnation,
+        last_arriving: Millis,
+        now: Millis,
+        timeout: u64,
+    ) -> bool {
+        let last = self.sync_activity(peer).map(|last| last.max(last_arriving));
+        let is_silent = last.is_some_and(|last| now.since(last) >= timeout);
         if is_silent && !self.syncs.is_finishing(peer) {
             self.abandon(peer);
         }

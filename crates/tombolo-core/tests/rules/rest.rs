@@ -81,6 +81,22 @@ fn ticks_visit_only_tables_that_something_happened_to() {
     assert_eq!(second(&mut node, 3_000), 0);
 }
 
+/// A busy node gets this event all the time. If the event visited every table that is syncing, it
+/// would keep the node busy for good.
+#[test]
+fn a_sign_of_life_from_a_busy_peer_visits_no_table() {
+    let mut node = linked_to(1);
+    let now = Millis(10_000);
+    for number in 0..1_000 {
+        let created = node.create(now, &format!("t{number}"), TableConfig::last_writer_wins());
+        created.expect("the limit of tables is not reached");
+    }
+    node.handle(now, Event::Tick { wall: now });
+    let before = node.tables().steps.get();
+    node.handle(now, Event::Arriving { from: id("n0").incarnation() });
+    assert_eq!(node.tables().steps.get() - before, 0);
+}
+
 #[test]
 fn the_number_of_tables_is_limited() {
     let mut node = bootstrapped();

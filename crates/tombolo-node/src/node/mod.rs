@@ -897,8 +897,8 @@ impl Node {
 
     /// Returns the nodes of this node's site, if the cluster has a zonal table and several sites.
     pub fn site_nodes(&self) -> Option<Vec<String>> {
-        let has_zonal_tables = self.engine().machine().lock_for(None).has_zonal_tables();
-        self.own_site_among_several().filter(|_| has_zonal_tables)
+        let has_zonal_tables = || self.engine().machine().lock_for(None).has_zonal_tables();
+        self.own_site_among_several().filter(|_| has_zonal_tables())
     }
 
     /// Returns the names of the nodes that are known to be in this node's site, including this

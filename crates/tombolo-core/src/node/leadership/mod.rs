@@ -315,9 +315,11 @@ impl Leaders {
             // which then wait to catch up with the others. That is no partition, so ignore it.
             // Otherwise those nodes would briefly report that they have no majority, and load
             // balancers would send their clients elsewhere.
-            let is_new = cx.catalog[*table].is_late
-                && merges.merging().any(|peer| merges.awaits_first_merge(peer));
-            merges.deferred_to().any(|peer| !(in_site && cx.links.is_remote(peer))) && !is_new
+            let is_new = || {
+                cx.catalog[*table].is_late
+                    && merges.merging().any(|peer| merges.awaits_first_merge(peer))
+            };
+            merges.deferred_to().any(|peer| !(in_site && cx.links.is_remote(peer))) && !is_new()
         })
     }
 
@@ -663,7 +665,10 @@ impl TableLeadership {
         let electors = peers - skipped;
         let election = &mut self.election;
         election.keep_requesters(|requester| cx.nodes.find(requester).is_some());
-        let sync_activity = |peer| cx.catalog.with(self.table, |table| table.sync_activity(peer));
+        let sync_activity = |peer| {
+            let last = cx.catalog.with(self.table, |table| table.sync_activity(peer))?;
+            Some(last.max(cx.links.last_arriving(peer)))
+        };
         let merging = self.merges.merging();
         let awaited: Vec<_> = merging.filter(|it| self.merges.is_awaited(*it, election)).collect();
         election.update_lease(now, &electors, flapping, &awaited, sync_activity);
