@@ -30,22 +30,27 @@ fn table(me: Incarnation) -> Table<BTreeStore> {
 
 /// Lets `count` processes write the same key one after the other, so that one record is left.
 fn outlive(table: &mut Table<BTreeStore>, count: u64) {
+    const ORIGINS_PER_LINK: u64 = 1_000;
+    let forwarder = incarnation(u64::MAX - 2);
     let mut replaces: Vec<Dot> = Vec::new();
     for number in 0..count {
+        // Each new link copies `seen`. So one link forwards the ops of many processes.
+        if number % ORIGINS_PER_LINK == 0 {
+            table.detach(forwarder);
+            table.attach(forwarder);
+        }
         let origin = incarnation(number);
-        table.attach(origin);
-        table.on_attach(origin, 0);
         let dot = Dot { origin, seq: 1 };
         let timestamp = Timestamp((NOW.0 << 16) + number);
         let meta = WriteMeta::default();
         let entry = EntryRef { dot, timestamp, meta, expires: None, value: Some(b"value") };
         table.apply_op(
-            origin,
+            forwarder,
             &OpRef { key: b"key", entry, replaces: &replaces, after: &[], request: None },
         );
         replaces = vec![dot];
-        table.detach(origin);
     }
+    table.detach(forwarder);
 }
 
 fn bytes(body: &SyncBody) -> usize {
