@@ -233,7 +233,8 @@ impl<T: TableHost> Context<T> {
 
     /// Abandons the table's sync with `peer`, if that sync has had no message for `sync_timeout`.
     pub(super) fn abandon_stalled_sync(&self, now: Millis, peer: Incarnation, id: TableId) {
-        let (last_arriving, timeout) = (self.links.last_arriving(peer), self.settings.sync_timeout);
+        let last_arriving = self.links.last_arriving(peer);
+        let timeout = self.settings.sync_timeout;
         self.catalog
             .with(id, |table| table.abandon_stalled_sync(peer, last_arriving, now, timeout));
     }

@@ -22,8 +22,8 @@ pub(super) struct Link {
     /// The time at which `join` was first set. By then, the peer had sent the configs of all tables
     /// that it had.
     pub(super) all_configs_received: Option<Millis>,
-    /// The time of the last [`Event::Arriving`](super::Event::Arriving) from the peer. The link keeps
-    /// this time for all tables, because a busy node gets many such events.
+    /// The time of the last [`Event::Arriving`](super::Event::Arriving) from the peer. The link
+    /// keeps this time for all tables, because a busy node gets many such events.
     last_arriving: Millis,
     /// True if the peer has announced that it leaves, and still waits for this node's message
     /// `Released`, which says that no request depends on the peer any more.

@@ -937,8 +937,8 @@ impl<S: Store> Table<S> {
         self.syncs.has_offer(peer)
     }
 
-    /// Makes a [resync](Table::nodes_to_resync) with `peer` due. Unlike an offer, a resync stays due
-    /// if its sync breaks off.
+    /// Makes a [resync](Table::nodes_to_resync) with `peer` due. Unlike an offer, a resync stays
+    /// due if its sync breaks off.
     pub(crate) fn require_resync(&mut self, peer: Incarnation) {
         if self.nodes().contains(&peer) {
             self.syncs.require_resyncs([peer].into_iter());

@@ -74,7 +74,8 @@ fn a_peer_that_is_still_freeing_cleared_elements_is_no_lasting_difference() {
 fn a_forwarded_report_does_not_replace_the_fingerprint_of_a_linked_peer() {
     let mut node = linked();
     let third = NodeId { name: "third".into(), started: 1 };
-    let (about, forwarder) = (peer().incarnation(), third.incarnation());
+    let about = peer().incarnation();
+    let forwarder = third.incarnation();
     node.handle(NOW, Event::Linked { peer: third, site: String::new(), nodes: Vec::new() });
     let config = TableConfig::last_writer_wins();
     let message =

@@ -401,7 +401,8 @@ mod tests {
     fn a_report_from_before_a_long_pause_does_not_make_an_unlinked_node_present() {
         let [me, other] = [1, 2].map(Incarnation);
         let config = TableConfig::last_writer_wins();
-        let (store, limits) = (BTreeStore::default(), TableLimits::default());
+        let store = BTreeStore::default();
+        let limits = TableLimits::default();
         let mut table = Table::new(me, store, limits, &config, ConfigHistory::default());
         table.set_nodes([other].into());
         let mut contacts = Contacts::default();
