@@ -122,7 +122,9 @@ fn a_minority_refuses_flushall_and_exports_while_a_number_is_reserved() {
     let _reservation = task::block_on(fleet["n1"].node.admin().reserve(7)).unwrap();
     fleet.isolate("n3");
     fleet["n3"].connect().refused("flushall", &["TRYAGAIN"]);
-    fleet["n3"].connect().refused("sync", &["TRYAGAIN"]);
+    let mut exporter = fleet["n3"].connect();
+    exporter.ask("replconf capa eof rdb-only 1", "+OK|");
+    exporter.refused("sync", &["TRYAGAIN"]);
 }
 
 #[apply(simulated)]
