@@ -250,12 +250,16 @@ async fn snapshots_follow_a_change_of_the_clusters_name() {
 async fn an_unfinished_snapshot_is_removed_and_the_previous_one_is_used() {
     let dir = tempfile::tempdir().unwrap();
     let file = one_snapshot(dir.path(), "tombolo").await;
-    let unfinished = file.with_extension("snapshot.tmp");
     let bytes = std::fs::read(&file).unwrap();
-    std::fs::write(&unfinished, &bytes[..bytes.len() / 2]).unwrap();
+    let half = &bytes[..bytes.len() / 2];
+    std::fs::write(file.with_extension("snapshot.tmp"), half).unwrap();
+    // The node saves table `t` again as soon as it has started, under the same temporary name. So
+    // only the file of another table shows reliably that the start removes unfinished snapshots.
+    let of_other_table = file.with_file_name("u-00.snapshot.tmp");
+    std::fs::write(&of_other_table, half).unwrap();
     let node = kept_start("n1", dir.path(), &[]).await;
     assert_eq!(value(&node.as_ref().raw_table("t").unwrap(), b"k"), Some(vec![9; 5_000]));
-    assert!(!unfinished.exists());
+    assert!(!of_other_table.exists());
 }
 
 #[tokio::test]
