@@ -271,7 +271,7 @@ pub(crate) struct Checkpoint {
 pub(crate) struct DeliveryProgress {
     /// The nodes that keep up with this node's writes, and those that lag behind on a link that has
     /// not broken.
-    recipients: Vec<Incarnation>,
+    pub(super) recipients: Vec<Incarnation>,
     /// The writes that all nodes in `recipients` have. These nodes also have everything that any of
     /// them wrote before it got these writes, so no concurrent write is still in transit among
     /// them.
@@ -282,9 +282,9 @@ impl DeliveryProgress {
     /// Returns true if all nodes that still apply this node's ops already have every write of other
     /// processes that `table` has.
     ///
-    /// This node may then free garbage without waiting. For example, a record that cancels node C's
-    /// increments can go, because these increments are no longer on their way to any of those
-    /// nodes. This node's own writes need no check, because its ops arrive in order.
+    /// For example, the increments of node C that a reset cancels are then no longer on their way
+    /// to any of those nodes. This node's own writes need no check, because its ops arrive in
+    /// order. The result says nothing about writes that have not reached this node yet.
     pub(crate) fn is_complete<S: Store>(&self, table: &Table<S>) -> bool {
         let of_others = table.seen().iter().filter(|(origin, _)| *origin != table.me()).collect();
         self.recipients.iter().all(|node| table.is_confirmed_by(*node, &of_others))

@@ -59,7 +59,7 @@ use crate::records::{Collection, DueCollection, Records};
 use crate::timeouts::round_interval;
 use crate::transaction::Transaction;
 use crate::types::shown_type;
-use cluster_progress::{Absence, Checkpoint, ClusterProgress, Contacts, LeaseContacts};
+use cluster_progress::{Absence, ClusterProgress, Contacts, DeliveryProgress, LeaseContacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
@@ -294,11 +294,11 @@ impl GarbageCollector {
             let found = transaction.collection(&key).filter(|_| !is_protected(&key));
             let Some(found) = found else { continue };
             let before = transaction.written();
-            let racing_bytes = self.racing.resets.bytes + found.garbage_bytes();
+            let racing = &self.racing;
             let evictions = &self.evictions;
             let waiting = &mut self.waiting;
             let mut visit =
-                KeyVisit { transaction, found: &*found, cluster, waiting, evictions, racing_bytes };
+                KeyVisit { transaction, found: &*found, cluster, waiting, evictions, racing };
             match visit.free(waited)? {
                 NextVisit::AtOnce => unfinished.push(key),
                 NextVisit::Round => {
@@ -369,11 +369,12 @@ pub(crate) struct ClusterView<'k> {
     /// The writes that are known to have reached every node that is not down, cut off or lagging.
     /// This knowledge is a few rounds old.
     confirmed: VersionVector,
-    /// The writes that have safely reached all nodes that still apply this node's ops (the
-    /// [recipients](cluster_progress::DeliveryProgress)), and the time at which this node had them.
-    /// `None` if the recipients already have every write of other processes that this node has, so
-    /// that nothing needs to wait for them.
-    pub(crate) delivered: Option<Checkpoint>,
+    /// The nodes that still apply this node's ops (the *recipients*), and the writes that have
+    /// safely reached all of them.
+    delivery: DeliveryProgress,
+    /// True if the recipients already have every write of other processes that this node has. A
+    /// recipient may still have made writes that this node lacks.
+    is_delivery_complete: bool,
     pub(crate) has_remote_peers: bool,
     /// True if this node may still get the last writes of a process that has left the membership
     /// ([`ClusterProgress::awaits_last_writes`]). Even a stable reset or TTL record may have to
@@ -417,7 +418,8 @@ impl<'k> ClusterView<'k> {
             settled,
             absence,
             confirmed: progress.confirmed.clone(),
-            delivered: (!delivery.is_complete(table)).then(|| delivery.settled.clone()),
+            delivery: delivery.clone(),
+            is_delivery_complete: delivery.is_complete(table),
             has_remote_peers: table.has_remote_peers(),
             awaits_last_writes: progress.awaits_last_writes(table),
             awaits_linked_last_writes: delivery.awaits_last_writes(table),
@@ -436,7 +438,7 @@ impl<'k> ClusterView<'k> {
     /// once it is present again, because A has then confirmed only older writes. A node that has
     /// kept up has these writes already, and never waits.
     pub(crate) fn dependencies(&self) -> &VersionVector {
-        self.delivered.as_ref().map_or(&*self.seen, |it| &it.writes)
+        if self.is_delivery_complete { &self.seen } else { &self.delivery.settled.writes }
     }
 
     /// Returns true if elements may still arrive for the TTL record `record`. The record may have
@@ -732,10 +734,8 @@ struct KeyVisit<'v, 't, 'k> {
     cluster: &'v ClusterView<'k>,
     waiting: &'v mut WaitingKeys,
     evictions: &'v RecentEvictions,
-    /// The bytes of the *resets* that wait for increments in transit ([`RacingKeys`]), together
-    /// with the garbage of this key. A reset is the record by which a delete cancels a counter
-    /// shard.
-    racing_bytes: usize,
+    /// The keys whose garbage already waits for writes in transit.
+    racing: &'v RacingKeys,
 }
 
 impl KeyVisit<'_, '_, '_> {
@@ -892,13 +892,13 @@ impl KeyVisit<'_, '_, '_> {
     /// back. There are two cases:
     ///
     /// - An increment that the reset cancels may not have reached every node that applies this
-    ///   node's ops (every [recipient](cluster_progress::DeliveryProgress)).
+    ///   node's ops (every [recipient](DeliveryProgress)).
     /// - The shard's writer may have made a further increment before it got the reset. That
     ///   increment may be on its way from the writer, or, if the writer has ended, from a
     ///   recipient.
     ///
     /// Both waits end when the awaited node has lost its link or has stopped confirming writes for
-    /// long. A reset that an eviction has written waits only while `racing_bytes` is small, because
+    /// long. A reset that an eviction has written waits only while few resets wait, because
     /// keeping it takes memory, and so causes further evictions. The first case may use half of
     /// [`TableLimits::waiting_bytes`]. The second case has all of `waiting_bytes` on top of that,
     /// so that the first case cannot crowd it out: an old total that returns with a further
@@ -906,9 +906,9 @@ impl KeyVisit<'_, '_, '_> {
     /// increment arrives.
     fn is_racing(&self, subkey: Subkey<'_>) -> bool {
         let cluster = self.cluster;
-        let is_only_writer = self.transaction.start.rules.is_ordered && !cluster.has_remote_peers;
+        let is_only_writer = self.is_only_writer();
         let is_quiet =
-            is_only_writer && cluster.delivered.is_none() && !cluster.awaits_linked_last_writes;
+            is_only_writer && cluster.is_delivery_complete && !cluster.awaits_linked_last_writes;
         if !subkey.role.is_shard() || is_quiet {
             return false;
         }
@@ -916,28 +916,47 @@ impl KeyVisit<'_, '_, '_> {
         let Some(reset) = cluster.reset(&record) else { return false };
         let is_evicted =
             reset.origin == self.transaction.start.writer && self.evictions.has(reset.seq);
-        let is_undelivered =
-            cluster.delivered.as_ref().is_some_and(|it| !cluster.covers(&it.writes, &record));
+        let is_settled = cluster.covers(&cluster.delivery.settled.writes, &record);
+        let is_undelivered = !cluster.is_delivery_complete && !is_settled;
+        let awaits_writer = || {
+            if is_written_elsewhere(subkey, cluster) {
+                // An absent writer may only be lagging, and its increment is then on its way too.
+                let recipients = &cluster.delivery.recipients;
+                !is_settled && writer_ids(subkey).iter().any(|id| recipients.contains(id))
+            } else {
+                !cluster.covers(&cluster.confirmed, &record)
+            }
+        };
         let may_be_extended = || {
             cluster.awaits_linked_last_writes
-                || !is_only_writer
-                    && !cluster.is_stable(&record)
-                    && !cluster.covers(&cluster.confirmed, &record)
-                    && !is_written_elsewhere(subkey, cluster)
+                || !is_only_writer && !cluster.is_stable(&record) && awaits_writer()
         };
-        let may_wait = |budget| !is_evicted || self.racing_bytes <= budget;
+        let racing_bytes = self.racing.resets.bytes + self.found.garbage_bytes();
+        let may_wait = |budget| !is_evicted || racing_bytes <= budget;
         let delivery_budget = cluster.limits.waiting_bytes / 2;
         is_undelivered && may_wait(delivery_budget)
             || may_wait(delivery_budget + cluster.limits.waiting_bytes) && may_be_extended()
     }
 
     /// Returns true if the key's TTL record must be kept even if memory is short, because an
-    /// element from before the expiry may still be in transit to some node. Without the TTL record,
-    /// that node would show the expired element until the element's own removal arrives.
+    /// element from before the expiry may still be in transit: to a recipient, or from a recipient
+    /// to this node. Without the TTL record, the element would be visible when it arrives.
     /// [`KeyVisit::is_racing`] does the same for counters.
+    ///
+    /// If this node knows of no write in transit, it only suspects one. Such TTL records may take
+    /// at most [`TableLimits::waiting_bytes`], because every expired key of a rate limiter has one.
     fn hides_late_elements(&self) -> bool {
+        let ClusterView { delivery, is_delivery_complete, limits, .. } = self.cluster;
+        let has_other_writers = !self.is_only_writer() && !delivery.recipients.is_empty();
+        let may_be_in_transit = !is_delivery_complete
+            || has_other_writers && self.racing.ttl_records.bytes <= limits.waiting_bytes;
         let cutoff = self.found.ttl_record().unwrap_or_default().cutoff(self.transaction.start.now);
-        self.cluster.delivered.as_ref().is_some_and(|delivered| delivered.time < cutoff)
+        may_be_in_transit && delivery.settled.time < cutoff
+    }
+
+    /// Returns true if no connected node writes to the table besides its leader.
+    fn is_only_writer(&self) -> bool {
+        self.transaction.start.rules.is_ordered && !self.cluster.has_remote_peers
     }
 
     /// Decides about a garbage record that cannot be freed safely yet. Returns true to keep the
@@ -979,14 +998,20 @@ fn sole_floor(ttl_record: TtlRecord, now: Millis) -> Option<Millis> {
         .filter(|floor| *floor > Millis(0) && ttl_record.expires().is_none())
 }
 
-/// Returns true if the process that increments `shard` is unreachable, and so may still be
-/// incrementing it on another side of a partition.
+/// Returns true if the process that increments `shard` is down, cut off or lagging, and so may have
+/// made increments that this node lacks.
 fn is_written_elsewhere(shard: Subkey<'_>, cluster: &ClusterView<'_>) -> bool {
-    // A process has separate shards for the transactions that it runs itself but has the leader
-    // commit (*proposals*). These shards have its id with all bits inverted.
-    let writer = CounterShard::writer(shard.name);
-    let ids = [writer, Incarnation(!writer.0)];
+    let ids = writer_ids(shard);
     cluster.absence.as_ref().is_some_and(|it| !ids.iter().any(|id| it.present.contains(id)))
+}
+
+/// Returns two ids, one of which is that of the process that increments `shard`.
+///
+/// A process has separate shards for the transactions that it runs itself but has the leader commit
+/// (*proposals*). These shards have its id with all bits inverted.
+fn writer_ids(shard: Subkey<'_>) -> [Incarnation; 2] {
+    let writer = CounterShard::writer(shard.name);
+    [writer, Incarnation(!writer.0)]
 }
 
 #[cfg(test)]

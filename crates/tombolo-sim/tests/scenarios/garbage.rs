@@ -459,6 +459,24 @@ fn memory_pressure_keeps_a_reset_while_an_increment_may_be_on_its_way() {
     }
 }
 
+/// Node 1 keeps its link, but its ops and reports are so late that it counts as absent.
+#[test]
+fn memory_pressure_keeps_a_reset_while_the_writer_of_its_shard_lags_behind() {
+    for (consistency, sites) in [("zonal", 2), ("eventual", 1)] {
+        for pause in [0, 100, 300] {
+            let script = format!(
+                "database consistency={consistency} \n sites {sites}
+                 start all \n wait 60 \n link all \n wait 300
+                 send 0 SET k2 a \n send 1 INCRBY k0 100 \n wait 200
+                 delay 1 0 ops 700 \n delay 1 0 messages 700 \n send 1 INCRBY k0 1
+                 wait {pause} \n send 0 DEL k0 \n wait 200 \n low-memory 0 \n send 0 SET k1 a
+                 wait 800 \n read 0 GET k0 = 1 \n read 1 GET k0 = 1 \n settle"
+            );
+            scenario(2, &script);
+        }
+    }
+}
+
 #[test]
 fn a_full_budget_keeps_a_reset_while_an_increment_may_be_on_its_way() {
     for pause in (200..240).step_by(10) {
@@ -683,6 +701,23 @@ fn memory_pressure_does_not_make_an_expired_element_show() {
 }
 
 /// The key is created when the other nodes count as absent, so the budget limits its garbage.
+/// Node 1 keeps its link, but its element and its reports are late. Node 0 does not know of that
+/// element, so every write that the TTL record could hide seems to have been delivered.
+#[test]
+fn memory_pressure_keeps_a_ttl_record_while_the_writer_of_an_element_lags_behind() {
+    for (consistency, sites) in [("zonal", 2), ("eventual", 1)] {
+        let script = format!(
+            "database consistency={consistency} \n sites {sites}
+             start all \n wait 60 \n link all \n wait 300
+             send 0 SADD k0 a ; PEXPIREAT k0 +300 \n wait 200
+             delay 1 0 ops 700 \n delay 1 0 messages 700 \n send 1 SADD k0 m
+             send 0 SET k2 a \n wait 300 \n low-memory 0 \n send 0 SET k1 a
+             delay 1 0 ops 0 \n deliver 1 0 ops 1 \n read 0 EXISTS k0 = 0 \n settle"
+        );
+        scenario(2, &script);
+    }
+}
+
 #[test]
 fn a_full_budget_does_not_make_an_expired_element_show() {
     among_three_sites(
