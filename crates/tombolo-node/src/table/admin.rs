@@ -40,6 +40,7 @@ use std::time::Duration;
 use tombolo_core::{
     Conflict as CoreConflict, Dot, Entry, Incarnation, Kind, LeaseId, LeaseInfo, Millis, Outcome,
 };
+use tombolo_data::encoding::TtlRecord;
 use tombolo_data::{Aspect, Order, StreamEntry, StreamRecord, Subject, Transaction, stored};
 use tombolo_status::{Conflict, ConflictLogStatus, KeyVersion, Unresolved};
 
@@ -551,15 +552,27 @@ impl VersionFormatter<'_> {
             .and_then(|value| StreamEntry::of(subject, value))
             .map(|entry| entry.fields().collect::<Vec<_>>().join(&b' '));
         let value = fields.as_deref().or(value);
+        let value_text = value.map(|value| match TtlRecord::parse(value) {
+            Some(ttl_record) if subject.aspect == Aspect::Ttl => ttl_text(ttl_record),
+            _ => self.table.show_value(value, usize::MAX),
+        });
         let offset = self.table.clock_offset();
         KeyVersion {
             dot: self.dot(entry),
             written: offset.shown(entry.as_ref().original().timestamp.millis()),
-            value_text: value.map(|value| self.table.show_value(value, usize::MAX)),
+            value_text,
             value: value.map(<[u8]>::to_vec),
             expires: entry.expires.map(|at| offset.shown(at)),
             outcome: entry.meta.is_resolution,
         }
+    }
+}
+
+/// Describes the TTL that a command has given to a collection or a counter, in whole seconds.
+fn ttl_text(ttl_record: TtlRecord) -> String {
+    match ttl_record.expires() {
+        Some(at) => format!("a TTL of {} s", at.since(ttl_record.version).div_ceil(1_000)),
+        None => "no TTL".to_owned(),
     }
 }
 

@@ -584,6 +584,21 @@ fn fields_of_both_sides_have_one_order_and_a_position_is_no_conflict() {
 }
 
 #[test]
+fn the_conflict_log_shows_the_ttls_of_a_counter_as_text() {
+    let mut split = Split::after(&["incr hits", "expire hits 900"]);
+    accepted(&mut split.clients[0], "expire hits 600");
+    accepted(&mut split.clients[1], "persist hits");
+    split.join();
+    let table = split.servers[0].node.raw_table("default").unwrap();
+    until("the conflict is resolved", || table.conflict_log().noted == 1);
+    let [conflict] = &table.conflicts()[..] else { panic!("only the TTL has a conflict") };
+    let versions = conflict.kept.iter().chain(&conflict.lost);
+    let mut texts = Vec::from_iter(versions.filter_map(|it| it.value_text.as_deref()));
+    texts.sort_unstable();
+    assert_eq!(texts, ["a TTL of 600 s", "no TTL"]);
+}
+
+#[test]
 fn a_table_without_collections_names_the_reason_and_the_alternative() {
     let servers = pair();
     let mut client = servers[1].connect();
