@@ -141,6 +141,8 @@ async fn a_large_batch_that_waits_delays_no_other_table_and_is_not_overtaken() {
     equal(&large).await;
     let others = tables(&nodes, "other").await;
     equal(&others).await;
+    // `Ack::All` would stop waiting for `b` if an overloaded machine delayed its reply to a probe.
+    let both = Ack::Count(2);
     let mut last = None;
     while_locked(&large[1], || {
         let put = |batch: tombolo_node::RawBatch, key: u32| {
@@ -149,11 +151,11 @@ async fn a_large_batch_that_waits_delays_no_other_table_and_is_not_overtaken() {
         (0..5_000).fold(large[0].batch(), put).write().unwrap();
         last = Some(large[0].insert(&0_u32.to_be_bytes(), b"later", None).unwrap());
         let receipt = others[0].insert(b"k", b"v", None).unwrap();
-        let acked = others[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT);
+        let acked = others[0].acknowledged(receipt, both, TEST_TIMEOUT);
         let runtime = tokio::runtime::Handle::current();
         tokio::task::block_in_place(|| runtime.block_on(acked)).unwrap();
     });
-    large[0].acknowledged(last.unwrap(), Ack::All, TEST_TIMEOUT).await.unwrap();
+    large[0].acknowledged(last.unwrap(), both, TEST_TIMEOUT).await.unwrap();
     assert_eq!(*large[1].get(&0_u32.to_be_bytes()).unwrap(), *b"later");
     assert_eq!(nodes[1].status().links[0].ops_in, 5_002, "no sync was needed");
     runtime.shutdown_background();
