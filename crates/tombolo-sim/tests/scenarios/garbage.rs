@@ -700,7 +700,6 @@ fn memory_pressure_does_not_make_an_expired_element_show() {
     }
 }
 
-/// The key is created when the other nodes count as absent, so the budget limits its garbage.
 /// Node 1 keeps its link, but its element and its reports are late. Node 0 does not know of that
 /// element, so every write that the TTL record could hide seems to have been delivered.
 #[test]
@@ -718,6 +717,7 @@ fn memory_pressure_keeps_a_ttl_record_while_the_writer_of_an_element_lags_behind
     }
 }
 
+/// The key is created when the other nodes count as absent, so the budget limits its garbage.
 #[test]
 fn a_full_budget_does_not_make_an_expired_element_show() {
     among_three_sites(
