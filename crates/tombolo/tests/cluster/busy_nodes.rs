@@ -141,22 +141,41 @@ async fn a_large_batch_that_waits_delays_no_other_table_and_is_not_overtaken() {
     equal(&large).await;
     let others = tables(&nodes, "other").await;
     equal(&others).await;
-    // `Ack::All` would stop waiting for `b` if an overloaded machine delayed its reply to a probe.
+    // A message that concerns all tables, such as a report, may not overtake the batch. If one
+    // happens to arrive while the table is locked, it delays the other table too. So try several
+    // times. A reader that waited for the batch itself would fail every attempt.
+    for attempt in 1..=10 {
+        let has_overtaken = overtakes_waiting_batch(&large, &others[0]).await;
+        assert_eq!(*large[1].get(&0_u32.to_be_bytes()).unwrap(), *b"later");
+        assert_eq!(nodes[1].status().links[0].ops_in, attempt * 5_002, "no sync was needed");
+        if has_overtaken {
+            return runtime.shutdown_background();
+        }
+    }
+    panic!("the write to the other table waited for the batch in every attempt");
+}
+
+/// Locks `large[1]`, and writes a batch and then the value "later" to `large[0]`. Returns true if
+/// a subsequent write to `other` is acknowledged before the lock is released. When this returns,
+/// the peer has applied all these writes.
+async fn overtakes_waiting_batch(large: &[RawTable], other: &RawTable) -> bool {
+    // `Ack::All` would stop waiting for a peer that does not reply to a probe.
     let both = Ack::Count(2);
-    let mut last = None;
+    let mut receipts = Vec::new();
+    let mut has_overtaken = false;
     while_locked(&large[1], || {
         let put = |batch: tombolo_node::RawBatch, key: u32| {
             batch.insert(&key.to_be_bytes(), &[7; 64], None)
         };
         (0..5_000).fold(large[0].batch(), put).write().unwrap();
-        last = Some(large[0].insert(&0_u32.to_be_bytes(), b"later", None).unwrap());
-        let receipt = others[0].insert(b"k", b"v", None).unwrap();
-        let acked = others[0].acknowledged(receipt, both, TEST_TIMEOUT);
+        receipts.push(large[0].insert(&0_u32.to_be_bytes(), b"later", None).unwrap());
+        receipts.push(other.insert(b"k", b"v", None).unwrap());
+        let acked = other.acknowledged(receipts[1], both, Duration::from_secs(2));
         let runtime = tokio::runtime::Handle::current();
-        tokio::task::block_in_place(|| runtime.block_on(acked)).unwrap();
+        has_overtaken = tokio::task::block_in_place(|| runtime.block_on(acked)).is_ok();
     });
-    large[0].acknowledged(last.unwrap(), both, TEST_TIMEOUT).await.unwrap();
-    assert_eq!(*large[1].get(&0_u32.to_be_bytes()).unwrap(), *b"later");
-    assert_eq!(nodes[1].status().links[0].ops_in, 5_002, "no sync was needed");
-    runtime.shutdown_background();
+    for (table, receipt) in [&large[0], other].into_iter().zip(receipts) {
+        table.acknowledged(receipt, both, TEST_TIMEOUT).await.unwrap();
+    }
+    has_overtaken
 }
