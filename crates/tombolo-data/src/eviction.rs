@@ -435,8 +435,8 @@ pub(crate) trait ReplicationState {
     /// on its way to a linked node.
     ///
     /// For example, C replaces the TTL record, and B evicts the key. A gets B's op first, and keeps
-    /// the elements because it still has the old record. C's op then removes that record, and would
-    /// leave the elements without a TTL. So B must delete the elements instead.
+    /// the elements because it still has the old record. The evicted key would stay visible on A
+    /// until C's op arrives. So B deletes the elements instead.
     fn is_ttl_in_transit(&self, key: &[u8]) -> bool;
 
     /// Returns true if a sync may have brought only a part of the collection `key`.
@@ -464,8 +464,8 @@ impl<S: Store> ReplicationState for TableProgress<'_, S> {
 
     fn is_ttl_in_transit(&self, key: &[u8]) -> bool {
         // During a merge, nearly every TTL record of the other side counts as in transit. Deletes
-        // would then log out the sessions that the other side keeps alive, which is worse than
-        // elements without a TTL. So a table that is catching up keeps expiring keys early.
+        // would then log out the sessions that the other side keeps alive, which is worse than a
+        // late eviction. So a table that is catching up keeps expiring keys early.
         !self.table.is_catching_up()
             && !self.progress.delivery.has_delivered(self.table, &Subkey::ttl(key).to_bytes())
     }

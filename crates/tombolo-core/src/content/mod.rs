@@ -424,6 +424,11 @@ impl<S: Store> TableContent<S> {
         self.conflicts.on_op(op, &self.replica);
         self.merge_version(op.key, op.replaces, op.entry, true);
         self.replica.end_change();
+        // The writer of a delete has dropped the elements itself, so the other nodes learn of that
+        // anyway. Without this exception, each eviction of a rescued key would cause syncs.
+        let is_delete = op.entry.value.is_none();
+        let syncs = if is_delete { RestoreSyncs::Nothing } else { RestoreSyncs::OfferAndRequest };
+        self.reclaim_orphans(op.key, syncs);
     }
 
     /// Merges the version `new`, which an op or a sync has brought, and removes the versions
@@ -485,6 +490,9 @@ impl<S: Store> TableContent<S> {
         self.settle_before_change(key);
         self.prepare_reclaim(key, time);
         let keeps = self.replica.keeps_stored(key, dot, time, by);
+        if keeps == Some(true) {
+            self.replica.note_rescued(dot);
+        }
         match keeps {
             Some(true) if matches!(by, Reclaimer::Unknown) => {
                 self.schedule_restore_syncs(RestoreSyncs::OfferAndRequest)
@@ -499,6 +507,24 @@ impl<S: Store> TableContent<S> {
                 }
             }
         }
+    }
+
+    /// Call this after another node's change has removed versions of `record`. If that has removed
+    /// the last TTL record of a collection, reclaims the elements that this node had only kept or
+    /// restored because of a TTL record, and schedules `syncs` (see `replica/reclaiming.rs`).
+    #[inline]
+    pub(crate) fn reclaim_orphans(&mut self, record: &[u8], syncs: RestoreSyncs) {
+        if !self.replica.may_leave_orphans(record) {
+            return;
+        }
+        let orphans = self.replica.orphans(record);
+        let time = self.replica.time();
+        self.in_one_step(orphans.len(), |content| {
+            for (element, dot) in &orphans {
+                content.reclaim(element, *dot, time, Reclaimer::ThisNode);
+                content.schedule_restore_syncs(syncs);
+            }
+        });
     }
 
     /// Reclaims the value `dot` of `key`, which readers do not see because the process that owns it
@@ -551,6 +577,7 @@ impl<S: Store> TableContent<S> {
         if is_alive {
             self.settle_before_change(key);
             self.replica.restore(key, entry);
+            self.replica.note_rescued(entry.dot);
             self.follow_version(key, &entry);
             self.schedule_restore_syncs(RestoreSyncs::Offer);
         }

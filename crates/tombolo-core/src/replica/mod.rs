@@ -98,9 +98,9 @@ pub use reclaimed_dots::ReclaimedDots;
 pub use reclaiming::Reclaimer;
 pub use write::{LocalWrite, PrebuiltPages};
 
-use crate::causality::{Dot, Origins, VersionVector};
+use crate::causality::{Dot, Dots, Origins, VersionVector};
 use crate::client_lease::LeaseId;
-use crate::config::{ConfigHistory, Kind, OwnerDown, TableConfig};
+use crate::config::{ConfigHistory, Kind, Merge, OwnerDown, TableConfig};
 use crate::entry::{Entry, EntryRef, fingerprint_of};
 use crate::id::Incarnation;
 use crate::message::OpRef;
@@ -126,6 +126,9 @@ pub struct Replica<S> {
     clock: HybridClock,
     origins: Origins,
     reclaimed: ReclaimedDots,
+    /// The dots that are live here although some node has reclaimed them (see `reclaiming.rs`). May
+    /// include dots that were removed since the last [`Replica::shrink_origins`].
+    rescued: Dots,
     tombstones: Tombstones,
     owners: Owners,
     key_groups: KeyGroups,
@@ -133,6 +136,8 @@ pub struct Replica<S> {
     /// True if the config allows collections. Otherwise every record key is a plain key, even if
     /// its bytes look like the key of a range tombstone.
     has_collections: bool,
+    /// True if an operator may choose one side of a partition, and so discard the other's writes.
+    is_merged_manually: bool,
     /// The size limit of a *small key*, in versions. A sync changes all records of a small key,
     /// such as the fields of a small hash, in one step, so that readers never see half of the
     /// change.
@@ -186,11 +191,13 @@ impl<S: Store> Replica<S> {
             clock: HybridClock::default(),
             origins: Origins::default(),
             reclaimed: ReclaimedDots::default(),
+            rescued: Dots::new(),
             tombstones: Tombstones::default(),
             owners: Owners::default(),
             key_groups: KeyGroups::default(),
             precedence: Precedence::new(config, history),
             has_collections: config.takes_collections(),
+            is_merged_manually: config.merge == Merge::Manual,
             small_key_entries: 0,
             is_bag: config.kind == Kind::Bag,
             allows_leases: config.owner_down == OwnerDown::Hide,
@@ -216,6 +223,7 @@ impl<S: Store> Replica<S> {
     pub fn adopt(&mut self, config: &TableConfig, history: ConfigHistory) {
         self.precedence = Precedence::new(config, history);
         self.has_collections = config.takes_collections();
+        self.is_merged_manually = config.merge == Merge::Manual;
         self.allows_leases = config.owner_down == OwnerDown::Hide;
     }
 
@@ -457,6 +465,7 @@ impl<S: Store> Replica<S> {
     /// Frees the memory that removed dots have left unused. See [`Origins::shrink`].
     pub fn shrink_origins(&mut self) {
         self.origins.shrink();
+        self.forget_removed_rescued();
     }
 
     /// Begins a batch: readers see none of its changes before [`Replica::commit`].

@@ -13,6 +13,20 @@
 //!
 //! Two other kinds of records are reclaimed in the same way: those of an owner that seems gone for
 //! good, in a table with `owner_down=hide`, and those of a client lease that has timed out.
+//!
+//! # Rescued elements
+//!
+//! The TTL record for which a node keeps an element may turn out to be dead. Suppose that node C
+//! updates the TTL of `h` twice, as C.1 and C.2. A has only C.2, and evicts `h`: it deletes C.2
+//! and reclaims the fields. B has only C.1, so B keeps the fields, and A restores them. When the
+//! nodes learn that C.1 was overwritten, no TTL record is left, and the fields would never expire.
+//!
+//! So a node remembers the elements that it has kept or restored as *rescued*. If their collection
+//! loses its last TTL record, they are *orphans*, and the node reclaims them after all. `PERSIST`
+//! makes no orphans, because it writes a TTL record without an expiry time.
+//!
+//! A table with `merge=manual` has no orphans. If an operator chooses the side on which `h` never
+//! had a TTL, the other side's TTL record is deleted, and the fields must stay.
 
 use super::{LeasePhase, ReclaimedDots, Replica};
 use crate::causality::{Dot, Dots, Origins, VersionVector};
@@ -21,6 +35,13 @@ use crate::entry::{EntryRef, OriginalWrite};
 use crate::message::SyncEnd;
 use crate::store::Store;
 use crate::time::Millis;
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+use core::ops::ControlFlow;
+
+/// The number of versions up to which a collection is searched for orphans. The search runs under
+/// the table's lock. An eviction reclaims only collections that are a quarter of this size.
+const MAX_VERSIONS_WITH_ORPHANS: usize = 1_024;
 
 /// The node that has reclaimed a dot, with what is known about the writes that it has seen.
 /// [`Replica::keeps`] needs this to tell whether that node had missed an extension of the TTL.
@@ -151,6 +172,53 @@ impl<S: Store> Replica<S> {
         self.reclaimed.remove(entry.dot);
         self.origins.forget_removed(entry.dot);
         self.admit(key, &[], Some(entry), false);
+    }
+
+    /// Notes that this node has kept or restored `dot`, which some node had reclaimed.
+    pub fn note_rescued(&mut self, dot: Dot) {
+        self.rescued.entry(dot.origin).or_default().insert(dot.seq);
+    }
+
+    /// Notes that a peer has `reclaimed` these dots. Those that are live here count as rescued.
+    pub fn note_reclaimed_by_peer(&mut self, reclaimed: &Dots) {
+        for (origin, dots) in reclaimed {
+            let live = self.origins.live(*origin).unwrap_or_default() & dots;
+            if !live.is_empty() {
+                *self.rescued.entry(*origin).or_default() |= live;
+            }
+        }
+    }
+
+    /// Frees the memory of the rescued dots that are no longer live.
+    pub(super) fn forget_removed_rescued(&mut self) {
+        self.rescued.retain(|origin, dots| {
+            *dots &= self.origins.live(*origin).unwrap_or_default();
+            !dots.is_empty()
+        });
+    }
+
+    /// Returns true if a removal from `record` may leave orphans, because it is a TTL record.
+    #[inline]
+    pub fn may_leave_orphans(&self, record: &[u8]) -> bool {
+        !self.rescued.is_empty() && !self.is_merged_manually && self.store.may_hide_others(record)
+    }
+
+    /// Returns the rescued elements of the collection of `ttl_record`, each with its record key, if
+    /// no version of `ttl_record` is left.
+    pub fn orphans(&self, ttl_record: &[u8]) -> Vec<(Box<[u8]>, Dot)> {
+        let mut orphans = Vec::new();
+        let mut versions = 0;
+        let walked = self.store.walk_key(S::locate(ttl_record).key, &mut |record, entry| {
+            versions += 1;
+            if record == ttl_record || versions > MAX_VERSIONS_WITH_ORPHANS {
+                return ControlFlow::Break(());
+            }
+            if entry.dot.is_in(&self.rescued) && self.store.ttl_record_of(record).is_some() {
+                orphans.push((record.into(), entry.dot));
+            }
+            ControlFlow::Continue(())
+        });
+        if walked.is_continue() { orphans } else { Vec::new() }
     }
 
     /// Applies what the last message of a sync response, `end`, says about removed dots. `seen` is

@@ -27,7 +27,7 @@ use super::estimate::{Growth, SizeEstimate};
 use super::removals::{self, DeadVersion, KeyRemovals};
 use crate::causality::{Dot, Dots, VersionVector, unite};
 use crate::client_lease::LeaseId;
-use crate::content::TableContent;
+use crate::content::{RestoreSyncs, TableContent};
 use crate::entry::{Entry, EntryRef};
 use crate::id::Incarnation;
 use crate::message::{Chunk, ChunkKey, LiveSet, SyncEnd};
@@ -328,6 +328,7 @@ impl MergeSink {
         // A chunk that was merged since the search may already have replaced the version.
         let was_live = content.replica().origins().is_live(dead.dot);
         remove(content, dead, seen, end);
+        content.reclaim_orphans(&dead.key, RestoreSyncs::OfferAndRequest);
         let is_live = content.replica().origins().is_live(dead.dot);
         self.report.removed += u64::from(was_live && (dead.expires || !is_live));
     }
@@ -452,6 +453,9 @@ impl MergeSink {
                 self.restore(content, &chunk_key.key, entry);
             }
             content.merge(&chunk_key.key, &dead, Some(entry.as_ref()));
+        }
+        if !dead.is_empty() {
+            content.reclaim_orphans(&chunk_key.key, RestoreSyncs::OfferAndRequest);
         }
         dead.len() as u64
     }

@@ -163,6 +163,7 @@ impl Responses {
         self.0.remove(&peer);
         // Dots that were reclaimed before this point concern only the older responses.
         self.note_reclaimed(content);
+        content.replica_mut().note_reclaimed_by_peer(&request.reclaimed);
         let replica = content.replica();
         let SyncRequest { mut seen, rest, live_beyond, mut checksums, reclaimed, purpose } =
             request;

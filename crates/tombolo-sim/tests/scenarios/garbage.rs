@@ -644,6 +644,44 @@ fn an_eviction_deletes_the_elements_while_their_ttl_record_is_in_transit() {
     in_a_cache(4, &story);
 }
 
+/// Node 2 updates the TTL of `k0` twice, and node 0 gets only the first update. Node 1 gets only
+/// the second, from a sync that breaks off. After `before`, node 1 evicts `k0`, and meets node 0.
+fn after_an_eviction_in_a_broken_sync(before: &str, story: &str) {
+    let story = format!(
+        "send 1 SADD k0 a ; PEXPIREAT k0 +90000 \n wait 200
+         cut 0 1 \n cut 1 2 \n unlink 0 1 \n unlink 1 2 \n wait 200
+         send 2 PEXPIREAT k0 +91000 \n wait 100 \n cut 0 2 \n unlink 0 2 \n wait 200
+         send 2 PEXPIREAT k0 +92000 \n wait 20
+         heal 1 2 \n link 1 2 \n sync-until 1 2 receiving \n cut 1 2 \n unlink 1 2 \n wait 200
+         catching-up 1 \n {before} \n {PRESSURE} \n read 1 EXISTS k0 = 0
+         heal 0 1 \n link 0 1 \n wait 400 \n {story}"
+    );
+    in_a_cache(3, &story);
+}
+
+/// Node 0 keeps `a` because of the first update, and node 1 restores `a`. Then both learn that
+/// this update was overwritten.
+#[test]
+fn an_evicted_element_does_not_outlive_the_ttl_record_that_rescued_it() {
+    for before in ["", "send 1 PEXPIREAT k0 +94000 \n wait 20"] {
+        for fault in ["", "crash 1", "crash 0"] {
+            let story =
+                format!("read 1 EXISTS k0 = 1 \n {fault} \n settle \n read 2 EXISTS k0 = 0");
+            after_an_eviction_in_a_broken_sync(before, &story);
+        }
+    }
+}
+
+#[test]
+fn a_rescued_element_stays_if_its_ttl_is_updated_or_removed() {
+    for command in ["PEXPIREAT k0 +93000", "PERSIST k0"] {
+        let write = format!("send 0 {command} \n wait 20");
+        let stays = "settle \n read 1 SMEMBERS k0 = a \n read 2 SMEMBERS k0 = a";
+        after_an_eviction_in_a_broken_sync(&write, stays);
+        after_an_eviction_in_a_broken_sync("", &format!("{write} \n {stays}"));
+    }
+}
+
 /// Node 3 is down. Node 0 lacks only the latest write of node 2, which has nothing to do with `k0`.
 #[test]
 fn an_eviction_does_not_wait_for_the_latest_writes_of_other_nodes() {
