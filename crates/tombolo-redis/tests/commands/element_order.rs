@@ -129,3 +129,26 @@ fn a_field_keeps_its_bytes_beside_the_increments_of_one_that_has_expired() {
         database.run("del h");
     }
 }
+
+/// Between the calls, the set grows far beyond one page of the store, and shrinks again.
+#[test]
+fn a_set_that_is_not_small_is_scanned_in_several_calls_and_each_member_once() {
+    let names = |prefix, count| (0..count).map(|it| format!(" {prefix}{it}")).collect::<String>();
+    let mut database = Database::new();
+    database.run(&format!("sadd s{}", names("m", 129)));
+    let mut cursor = "0".to_owned();
+    let mut found = Vec::new();
+    for (call, change) in ["sadd", "srem"].into_iter().cycle().enumerate() {
+        let reply = database.run(&format!("sscan s {cursor} count 50"));
+        let words = strings(&reply);
+        found.extend(words.iter().filter(|it| it.starts_with('m')).map(ToString::to_string));
+        cursor = words[0].to_string();
+        if cursor == "0" {
+            assert!(call > 0, "129 members need several calls");
+            break;
+        }
+        database.run(&format!("{change} s{}", names("x", 3_000)));
+    }
+    assert_eq!(found.len(), 129);
+    assert_eq!(std::collections::BTreeSet::from_iter(found).len(), 129);
+}

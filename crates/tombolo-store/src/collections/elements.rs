@@ -222,8 +222,8 @@ impl<'a> ElementView<'a> {
     /// Continues a scan from `cursor`, which is 0 at the start. Passes about `count` elements to
     /// `visit`, and returns the next cursor, or 0 at the end.
     ///
-    /// An element that exists during the entire scan is passed exactly once. A small collection, a
-    /// list or a stream is passed completely in one call.
+    /// An element that exists during the entire scan is passed exactly once. A list or a stream is
+    /// passed completely in one call.
     pub(super) fn scan(self, cursor: u64, count: usize, visit: &mut dyn FnMut(Element<'_>)) -> u64 {
         // A client may send any cursor, so it may be out of range. A small collection must respect
         // the cursor too: the scan may have begun when the collection was large, or on another
@@ -234,7 +234,7 @@ impl<'a> ElementView<'a> {
         };
         let mut rest = self.rows.from(SortKey { order, name: &[] });
         let mut last = cursor;
-        let mut left = if self.summary.is_some() { count } else { usize::MAX };
+        let mut left = if self.rows.kind.is_hashed() { count } else { usize::MAX };
         while let Some(row) = rest.element() {
             let position = row.order() >> CURSOR_SHIFT;
             // Never stop between two elements with the same cursor, because the scan could not
