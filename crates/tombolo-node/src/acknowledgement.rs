@@ -32,7 +32,8 @@ pub enum Ack {
     All,
     /// Do not wait for other nodes. They receive the write in the background. A stream of such
     /// writes is sent in batches, which delays each write by up to 2 ms. If you write faster than
-    /// any peer can receive, a write occasionally pauses for a few milliseconds.
+    /// any peer can receive, a write occasionally pauses: usually for a few milliseconds, but for
+    /// over 100 ms with 64 writers on two processors.
     Local,
     /// Wait for this number of nodes, including this node. If fewer nodes are connected, the write
     /// waits for more to connect, until its timeout.

@@ -1093,6 +1093,14 @@ impl RawTable {
             if started.elapsed() >= timeout.min(MAX_PROPOSAL_TIME) {
                 return Err(WriteError::from(Refused::Contended).into());
             }
+            // A server can become the leader before it has registered its procedures, so the leader
+            // may have the procedure by now. A forwarded call cannot lose against other writers.
+            if matches!(reason, ProposalReason::LeaderLacksProcedure)
+                && let ForwardOutcome::Committed(committed) =
+                    self.forward(request.remote.as_ref(), ack, timeout).await?
+            {
+                return Ok(committed);
+            }
         }
     }
 

@@ -38,9 +38,9 @@ pub(crate) fn of_call(error: WriteError, waited: Duration) -> Failure {
         WriteError::Timeout(lacking) => unacknowledged(&lacking, waited),
         WriteError::Refused(Refused::Memory) => Failure::MemoryFull,
         WriteError::Refused(Refused::TooLarge) => Failure::OverBudget,
-        WriteError::NoLeader | WriteError::NoMajority(_) => {
-            Failure::Other(format!("TRYAGAIN {error}"))
-        }
+        WriteError::NoLeader
+        | WriteError::NoMajority(_)
+        | WriteError::Refused(Refused::Contended) => Failure::Other(format!("TRYAGAIN {error}")),
         WriteError::Uncertain { .. } | WriteError::Lost => {
             Failure::Other(format!("UNCERTAIN {error}"))
         }

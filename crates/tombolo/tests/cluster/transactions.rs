@@ -269,3 +269,20 @@ async fn a_reader_without_the_lock_sees_the_table_at_one_moment() {
     is_over.store(true, Ordering::SeqCst);
     reads.join().unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_proposed_call_is_forwarded_once_the_leader_has_the_procedure() {
+    let (nodes, tables) = cluster(2).await;
+    let leader = nodes[0].clone();
+    let on_leader = tables[0].clone();
+    nodes[1].as_ref().set_procedure("p", move |at, _| {
+        add(at, b"count", 1).unwrap();
+        // Every proposal loses against this write.
+        transact(&on_leader, |at| add(at, b"count", 1)).unwrap();
+        leader.as_ref().set_procedure("p", |_, _| b"leader".to_vec());
+        b"follower".to_vec()
+    });
+    let (_, output) = tables[1].call(long(b""), Ack::All, TEST_TIMEOUT).await.unwrap();
+    assert_eq!(*output, *b"leader");
+    assert!(tables[0].get(b"count").is_some(), "the call began as a proposal");
+}
