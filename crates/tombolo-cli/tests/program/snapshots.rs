@@ -173,8 +173,9 @@ fn a_last_snapshot_that_fails_is_reported_by_the_exit_status() {
     node.wait_until_ready();
     assert_eq!(std::fs::metadata(&dir).unwrap().mode() & 0o777, 0o700);
     assert_eq!(node.call(&["SET", "k", "v"]), ok());
-    // A missing directory fails like a full disk, and does so for root, too.
-    std::fs::remove_dir_all(&dir).unwrap();
+    // A missing directory fails like a full disk, and does so for root, too. Rename it, because
+    // a removal would race with the first snapshots, which the node may still be writing.
+    std::fs::rename(&dir, folder.path().join("away")).unwrap();
     node.process.signal(Signal::TERM);
     assert_eq!(node.process.wait().code(), Some(1));
     node.process.wait_for_output("the last snapshot could not be written");
