@@ -317,7 +317,7 @@ fn the_export_for_each_server_has_all_or_names_what_it_lacks() {
     let library = LIBRARY.replace("redis", "server");
     client.command(&[b"function", b"load", library.as_bytes()]);
     assert_eq!(client.line(), "$4");
-    let wait_until_healthy = export(&mut server.connect());
+    let complete = export(&mut server.connect());
     for (name, has_expiry, has_library) in [
         ("redis-6.2", false, false),
         ("redis-7.0.15", false, false),
@@ -329,9 +329,9 @@ fn the_export_for_each_server_has_all_or_names_what_it_lacks() {
         client.ask(&format!("replconf rdb-for {name}"), "+OK|");
         let file = export(&mut client);
         let [hash, log] = ["h", "log"].map(|key| (0, key.to_owned()));
-        assert_eq!(file.keys[&log].1.last(), wait_until_healthy.keys[&log].1.last(), "{name}");
-        assert_eq!(file.keys[&hash] == wait_until_healthy.keys[&hash], has_expiry, "{name}");
-        assert_eq!(file.libraries == wait_until_healthy.libraries, has_library, "{name}");
+        assert_eq!(file.keys[&log].1.last(), complete.keys[&log].1.last(), "{name}");
+        assert_eq!(file.keys[&hash] == complete.keys[&hash], has_expiry, "{name}");
+        assert_eq!(file.libraries == complete.libraries, has_library, "{name}");
         assert_eq!(file.left_out.len(), usize::from(!has_expiry) + usize::from(!has_library));
     }
     server.connect().refused("replconf rdb-for redis-4.0", &["Redis 5 or later"]);

@@ -113,6 +113,7 @@ impl Fleet {
                 let status = server.node.status();
                 matches!(status.cluster_state, ClusterState::Healthy | ClusterState::Alone)
                     && status.links.len() + 1 == self.running.len()
+                    && server.is_serving()
             })
         });
     }

@@ -114,6 +114,13 @@ impl Server {
         Server { address, http, sentinel, node, stop, serving, runtime, _runtime }
     }
 
+    /// Returns true once database 0 accepts commands. A healthy cluster does not imply that: the
+    /// nodes can link before any server has created the table, and clients get `LOADING` during the
+    /// table's initial sync.
+    pub fn is_serving(&self) -> bool {
+        self.node.raw_table("default").is_some_and(|table| table.is_writable())
+    }
+
     /// Keeps the thread that serves the ports busy for `time`, while the node's own threads
     /// continue.
     pub fn stall(&self, time: Duration) {
@@ -365,13 +372,15 @@ pub fn pair() -> [Server; 2] {
     both
 }
 
-/// Waits until all servers form one cluster with complete tables.
+/// Waits until all servers form one cluster with complete tables, and serve database 0.
 pub fn wait_until_healthy(servers: &[Server]) {
     until("the cluster is healthy", || {
         servers.iter().all(|server| {
             let status = server.node.status();
             let here = status.nodes.iter().filter(|node| !node.linked_to.is_empty());
-            status.cluster_state == ClusterState::Healthy && here.count() == servers.len()
+            status.cluster_state == ClusterState::Healthy
+                && here.count() == servers.len()
+                && server.is_serving()
         })
     });
 }
