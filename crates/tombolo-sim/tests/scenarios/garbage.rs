@@ -682,6 +682,76 @@ fn a_rescued_element_stays_if_its_ttl_is_updated_or_removed() {
     }
 }
 
+/// As in [`after_an_eviction_in_a_broken_sync`], nodes 0 and 1 rescue `a` because of node 2's first
+/// TTL update, and know that the second update is deleted. But node 0 stays linked with node 2, and
+/// the op of the second update is only delayed. [`LATE_TTL_UPDATE`] delivers that op.
+fn before_a_late_ttl_update(story: &str) {
+    let story = format!(
+        "send 1 SADD k0 a ; PEXPIREAT k0 +90000 \n wait 200
+         cut 0 1 \n cut 1 2 \n unlink 0 1 \n unlink 1 2 \n wait 200
+         send 2 PEXPIREAT k0 +91000 \n wait 100 \n delay 2 0 ops 2500 \n delay 2 0 messages 2500
+         send 2 PEXPIREAT k0 +92000 \n wait 20
+         heal 1 2 \n link 1 2 \n sync-until 1 2 receiving \n cut 1 2 \n unlink 1 2 \n wait 200
+         catching-up 1 \n {PRESSURE} \n read 1 EXISTS k0 = 0
+         heal 0 1 \n link 0 1 \n wait 400 \n read 1 SMEMBERS k0 = a \n {story}"
+    );
+    in_a_cache(3, &story);
+}
+
+/// Delivers the op that overwrites node 0's last TTL record, and whose own record is dead already.
+const LATE_TTL_UPDATE: &str = "delay 2 0 ops 0 \n deliver 2 0 ops 1";
+
+/// Node 0 reclaims `a` because of the late op, just before it gets node 1's `PERSIST`. Node 1 gets
+/// no sync response from node 0, and so cannot notice the reclaim and offer `a`. Node 0 has all ops
+/// of node 1, so the reclaim is node 0's only reason to request the sync that restores `a`.
+#[test]
+fn a_node_requests_a_sync_after_a_late_ttl_update_has_made_it_reclaim_a_rescued_element() {
+    before_a_late_ttl_update(&format!(
+        "separate-pieces \n delay 0 1 pieces 600 \n send 1 PERSIST k0
+         {LATE_TTL_UPDATE} \n read 0 EXISTS k0 = 0
+         wait 200 \n read 0 SMEMBERS k0 = a
+         settle \n read 1 SMEMBERS k0 = a \n read 2 SMEMBERS k0 = a"
+    ));
+}
+
+/// Node 0 adds elements beside the rescued `a`, and the set then loses its last TTL record. A set
+/// of 1,024 records loses only `a`. A set of 1,025 records is not searched, and loses nothing.
+#[test]
+fn a_rescued_element_stays_in_a_collection_of_more_than_1024_records() {
+    for (added, left) in [(1_023, 1_023), (1_024, 1_025)] {
+        let elements = (0..added).map(|it| format!("m{it}")).collect::<Vec<_>>().join(" ");
+        let has_a = left - added;
+        before_a_late_ttl_update(&format!(
+            "send 0 SADD k0 {elements} \n drain \n {LATE_TTL_UPDATE}
+             read 0 PEXPIRETIME k0 = -1 \n read 0 SISMEMBER k0 a = {has_a}
+             settle
+             read 0 SCARD k0 = {left} \n read 1 SCARD k0 = {left} \n read 2 SCARD k0 = {left}"
+        ));
+    }
+}
+
+/// Node 0 is cut off before `k0` gets a TTL. On the other side, node 1 reclaims `a`, and node 2's
+/// `PERSIST` rescues `a`. An operator then chooses node 0's side, which deletes the TTL record.
+#[test]
+fn a_rescued_element_stays_if_an_operator_chooses_the_side_without_its_ttl_record() {
+    scenario(
+        3,
+        "database consistency=eventual
+         config policy=newest merge=manual      # `database` ignores `merge`
+         start all \n wait 60 \n link all \n wait 60
+         send 0 SADD k0 a \n wait 60
+         cut 0 1 \n cut 0 2 \n unlink 0 1 \n unlink 0 2 \n wait 200
+         send 0 SET k1 a \n send 1 PEXPIREAT k0 +300 \n wait 60
+         cut 1 2 \n unlink 1 2 \n send 2 PERSIST k0 \n wait 600
+         records 1 1            # only the expired TTL record
+         heal 1 2 \n link 1 2 \n wait 200 \n approve 1 \n wait 400 \n read 1 SMEMBERS k0 = a
+         heal 0 1 \n heal 0 2 \n link 0 1 \n link 0 2 \n wait 400
+         merge-blocked 0 1 \n choose 0 \n settle
+         read 0 SMEMBERS k0 = a \n read 1 SMEMBERS k0 = a \n read 2 SMEMBERS k0 = a
+         records 1 2            # `a` and k1, but no TTL record",
+    );
+}
+
 /// Node 3 is down. Node 0 lacks only the latest write of node 2, which has nothing to do with `k0`.
 #[test]
 fn an_eviction_does_not_wait_for_the_latest_writes_of_other_nodes() {
