@@ -185,11 +185,13 @@ fn a_script_is_killed_from_any_node_while_other_clients_are_served() {
 
 #[test]
 fn the_message_of_a_script_that_is_not_acknowledged_is_not_sent() {
-    let nodes = trio(&["--ack-timeout", "300ms"]);
+    // The writer must time out before it skips the stopped node.
+    let timeouts = ["--ping-interval=1m", "--node-timeout=10m", "--suspicion-timeout=10m"];
+    let nodes = trio(&[&timeouts[..], &["--ack-timeout=3s"]].concat());
     let mut listener = connect(&nodes[0]);
     listener.call(&["SUBSCRIBE", "c"]).unwrap();
     let script = "redis.call('incr', 'n') if ARGV[1] then redis.call('publish', 'c', 'm') end";
-    nodes[0].call(&["EVAL", script, "0"]);
+    assert_eq!(nodes[0].call(&["EVAL", script, "0"]), Reply::Bulk(None));
     nodes[2].process.signal(Signal::STOP);
     assert!(error(nodes[0].call(&["EVAL", script, "0", "publish"])).starts_with("NOACK"));
     let Reply::Array(first) = listener.call(&["PING"]).unwrap() else { panic!("no message") };

@@ -222,15 +222,15 @@ fn expiries_after_pause(nodes: &[Node; 3], may_wake: impl Fn() -> bool) -> Vec<R
         client.reply();
         client.reply()
     };
-    let Reply::Bulk(Some(lease)) = in_rooms(&nodes[0], "TOMBOLO LEASE GRANT 3000") else {
+    let Reply::Bulk(Some(lease)) = in_rooms(&nodes[0], "TOMBOLO LEASE GRANT 8000") else {
         panic!("no lease")
     };
     let renew = || {
-        assert_eq!(call("PEXPIRE string 3000"), Reply::Integer(1));
-        assert_eq!(call("PEXPIRE set 3000"), Reply::Integer(1));
-        call("HPEXPIRE hash 3000 FIELDS 1 f");
+        assert_eq!(call("PEXPIRE string 8000"), Reply::Integer(1));
+        assert_eq!(call("PEXPIRE set 8000"), Reply::Integer(1));
+        call("HPEXPIRE hash 8000 FIELDS 1 f");
         let term = in_rooms(&nodes[0], &format!("TOMBOLO LEASE RENEW {lease}"));
-        assert_eq!(term, Reply::Integer(3_000));
+        assert_eq!(term, Reply::Integer(8_000));
     };
     assert_eq!(in_rooms(&nodes[0], &format!("TOMBOLO WITH {lease} SET leased v")), ok());
     wait_until("the follower has the table", || in_rooms(&nodes[2], "GET leased") == bulk("v"));
@@ -240,7 +240,7 @@ fn expiries_after_pause(nodes: &[Node; 3], may_wake: impl Fn() -> bool) -> Vec<R
     let mut subscriber = PipelinedClient::new(&nodes[2]).send(&["PSUBSCRIBE __keyevent@*expired"]);
     subscriber.reply();
     renew();
-    call("PEXPIRE abandoned 3000");
+    call("PEXPIRE abandoned 8000");
     nodes[2].process.signal(Signal::STOP);
     wait_until("the first deadlines have passed", || {
         renew();

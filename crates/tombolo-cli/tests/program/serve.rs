@@ -268,7 +268,10 @@ fn serve_with(stderr: Stdio) {
     command.arg("serve").args(addresses(ports)).args(["--log", "trace"]);
     let mut child = command.stdout(Stdio::null()).stderr(stderr).spawn().unwrap();
     let address = format!("127.0.0.1:{ports}");
-    wait_until("RESP", || Client::connect(&address, crate::common::WAIT_TIMEOUT).is_ok());
+    wait_until("the node serves", || {
+        let client = Client::connect(&address, crate::common::WAIT_TIMEOUT);
+        client.is_ok_and(|mut it| matches!(it.call(&["DBSIZE"]), Ok(Reply::Integer(_))))
+    });
     // Produces more lines than the log's queue and a pipe's buffer can hold.
     for _ in 0..2_000 {
         let mut client = Client::connect(&address, crate::common::WAIT_TIMEOUT).unwrap();

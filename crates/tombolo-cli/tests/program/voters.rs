@@ -16,11 +16,19 @@ use crate::common::{Node, free_ports, tombolo, wait_for, wait_until, wait_until_
 struct Machines {
     folder: TempDir,
     ports: [u16; 4],
+    /// The value of `--ack-timeout`. The default is short, for tests that wait for a refusal.
+    ack_timeout: &'static str,
 }
 
 impl Machines {
     fn new() -> Machines {
-        Machines { folder: tempfile::tempdir().unwrap(), ports: [(); 4].map(|()| free_ports(3)) }
+        let ports = [(); 4].map(|()| free_ports(3));
+        Machines { folder: tempfile::tempdir().unwrap(), ports, ack_timeout: "1s" }
+    }
+
+    /// Returns machines for a test that cannot repeat its writes after a timeout.
+    fn patient() -> Machines {
+        Machines { ack_timeout: "10s", ..Machines::new() }
     }
 
     fn disk(&self, at: usize) -> PathBuf {
@@ -30,7 +38,7 @@ impl Machines {
     /// Starts a node whose numbered databases are strict.
     fn start_with(&self, at: usize, more: &[&str]) -> Node {
         let disk = self.disk(at);
-        let usual = ["--consistency=strict", "--ack-timeout=1s", "--data-dir"];
+        let usual = ["--consistency=strict", "--ack-timeout", self.ack_timeout, "--data-dir"];
         let arguments = [&usual[..], &[disk.to_str().unwrap()], more].concat();
         Node::start_on(self.ports[at], &format!("n{}", at + 1), &arguments)
     }
@@ -122,13 +130,14 @@ fn a_lock_and_its_fencing_token_survive_the_kill_of_all_nodes() {
         assert_value(node, "first", "kept from the beginning");
         node.call(&["EVAL", script, "2", "lock", "token", holder, "600000"])
     };
-    let machines = Machines::new();
+    let machines = Machines::patient();
     let nodes = machines.trio();
     assert_eq!(lock(&nodes[1], "ada"), Reply::Integer(1));
     // Dropping a node kills its process.
     drop(nodes);
     let nodes = [2, 0].map(|at| machines.start(at));
     assert_eq!(lock(&nodes[0], "bob"), Reply::Bulk(None));
+    assert_value(&nodes[1], "first", "kept from the beginning");
     assert_eq!(nodes[1].call(&["DELEX", "lock", "IFEQ", "ada"]), Reply::Integer(1));
     assert_eq!(lock(&nodes[0], "bob"), Reply::Integer(2));
     assert!(!nodes[0].process.output().contains("openraft"));
@@ -309,7 +318,7 @@ fn create(node: &Node, name: &str) {
 
 #[test]
 fn a_drop_frees_a_number_through_a_crash_and_a_restore_says_that_it_is_taken() {
-    let machines = Machines::new();
+    let machines = Machines::patient();
     let backup = machines.folder.path().join("backup").display().to_string();
     let mut node = machines.start_with(0, &[]);
     create(&node, "locks");

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
-use crate::support::{Client, Server, pair, server, strict_trio, trio, until};
+use crate::support::{Client, Server, node_builder, pair, server, strict_trio, trio, until};
 
 fn in_both_kinds(test: impl Fn(&[Server; 3])) {
     let dir = tempfile::tempdir().unwrap();
@@ -36,7 +36,7 @@ fn blocked(server: &Server, line: &str) -> Client {
     client
 }
 
-#[test]
+#[apply(simulated)]
 fn waiters_of_all_nodes_are_served_in_the_order_in_which_they_came() {
     in_both_kinds(|servers| {
         let nodes = [2, 1, 0, 1, 2, 2, 0];
@@ -56,7 +56,7 @@ fn waiters_of_all_nodes_are_served_in_the_order_in_which_they_came() {
     });
 }
 
-#[test]
+#[apply(simulated)]
 fn only_a_transaction_takes_its_own_push_from_a_waiter() {
     in_both_kinds(|servers| {
         for (waits, pushes) in [(0, 0), (1, 1), (2, 0), (0, 2)] {
@@ -75,7 +75,7 @@ fn only_a_transaction_takes_its_own_push_from_a_waiter() {
     });
 }
 
-#[test]
+#[apply(simulated)]
 fn an_entry_is_not_removed_before_a_waiting_consumer_has_had_it() {
     in_both_kinds(|servers| {
         let mut producer = servers[0].connect();
@@ -95,6 +95,8 @@ fn keys_that_are_set_together_with_a_past_expiry_are_reported_as_expired() {
     in_both_kinds(|servers| {
         let [mut client, mut subscriber] = [1, 2].map(|node| servers[node].connect());
         client.ask("config set notify-keyspace-events KA", "+OK|");
+        // Makes the leader load the setting now, and not only in the background.
+        servers[0].connect().call("config get notify-keyspace-events");
         subscriber.call("subscribe __keyspace@0__:a");
         for line in ["msetex 1 a 1 pxat 1", "sadd a 1", "msetex 1 a 1 pxat 1", "incr a"] {
             client.call(line);
@@ -133,7 +135,7 @@ fn the_waiters_of_a_node_that_is_gone_keep_no_element() {
     assert_eq!(waiter.reply(), json!(["jobs", "one"]));
 }
 
-#[test]
+#[apply(simulated)]
 fn a_blocked_client_is_notified_of_an_expiry() {
     in_both_kinds(|servers| {
         let mut client = servers[1].connect();
@@ -432,8 +434,7 @@ fn a_client_that_asks_for_it_finds_one_primary() {
 
     // This node has the lowest name, but no Redis port.
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let builder =
-        tombolo_node::Node::builder().name("a-program").listen("127.0.0.1:0".parse().unwrap());
+    let builder = node_builder("a-program").listen("127.0.0.1:0".parse().unwrap());
     let joining = builder.join([servers[0].node.status().address]);
     let application = runtime.block_on(async { joining.start().await.unwrap() });
     until("all have met it", || servers.iter().all(|it| it.node.leader() == application.name()));
@@ -497,7 +498,7 @@ fn a_pause_blocks_every_part_of_a_transaction() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn a_released_entry_is_copied_and_a_claimer_is_woken_behind_other_readers() {
     let servers = trio();
     let mut client = servers[0].connect();

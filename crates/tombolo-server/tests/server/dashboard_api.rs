@@ -164,8 +164,7 @@ fn records_of_every_kind_are_found_by_a_pattern() {
         let long = found.iter().find(|record| record["key"] == "user:249").unwrap();
         assert_eq!((long["value"].as_str().unwrap().len(), &long["bytes"]), (1_000, &json!(2_490)));
         let id = long["id"].as_str().unwrap().replace('=', "%3D").replace('+', "%2B");
-        let (_, record) =
-            get(server.http, &format!("/api/v1/record?table={kind}&id={id}"));
+        let (_, record) = get(server.http, &format!("/api/v1/record?table={kind}&id={id}"));
         assert_eq!(record["value"].as_str().unwrap().len(), 2_490);
     }
     refused(get(server.http, "/api/v1/records?table=set&limit=0"), 400, &["from 1 to 1000"]);

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use tombolo_node::{Ack, Call, Node, TableConfig};
+use tombolo_node::{Ack, Call, TableConfig};
 
-use crate::support::{Server, pair, until};
+use crate::support::{Server, node_builder, pair, until};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -17,7 +17,7 @@ fn an_application_whose_name_sorts_first_takes_nothing_from_clients_and_keeps_it
     let (_running, ended) = tokio::sync::oneshot::channel::<()>();
     std::thread::spawn(move || own.block_on(ended));
     let application = runtime.block_on(async {
-        let builder = Node::builder().name("a-program").listen("127.0.0.1:0".parse().unwrap());
+        let builder = node_builder("a-program").listen("127.0.0.1:0".parse().unwrap());
         builder.join([servers[0].node.status().address]).start().await.unwrap()
     });
     application.set_procedure("seat", |seats, name| {

@@ -52,8 +52,10 @@ fn a_policy_at_the_start_applies_once() {
     let one = Server::named("n1", &[], RespSettings::default(), false);
     assert_eq!(policy(&one, "1"), "noeviction");
     let two = Server::named("n2", &[&one], with(Evict::AllKeysLru), false);
-    let has_it = || one.node.raw_table("tombolo:settings").is_some_and(|table| table.len() == 2);
-    until("the policy is set", has_it);
+    until("the policy is set", || {
+        let settings = one.node.raw_table("tombolo:settings");
+        settings.is_some_and(|table| table.is_writable() && table.len() == 2)
+    });
     assert_eq!([policy(&one, "1"), policy(&one, "2")], ["allkeys-lru"; 2]);
     two.connect().ask("config set maxmemory-policy volatile-lru", "+OK|");
     let servers = [Server::named("n3", &[&one], with(Evict::AllKeysLru), false), one, two];

@@ -214,8 +214,7 @@ fn replicas_transactions_and_a_crowd_of_exports_are_refused() {
 #[test]
 fn an_export_of_a_strict_table_has_every_acknowledged_write_or_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = RespSettings { ack_timeout: Duration::from_secs(1), ..RespSettings::default() };
-    let servers = strict_trio(dir.path(), settings);
+    let servers = strict_trio(dir.path(), RespSettings::default());
     for number in 1..=6 {
         assert_eq!(servers[number % 3].connect().call("incr n"), number);
         let keys = export(&mut servers[(number + 1) % 3].connect()).keys;

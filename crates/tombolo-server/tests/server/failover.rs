@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tombolo_io::task::sleep;
-use tombolo_node::{FailoverScope, Node};
+use tombolo_node::FailoverScope;
 use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::{Fleet, retry_until_ok};
-use crate::support::{Server, cut, until, wait_until_healthy, web};
+use crate::support::{Server, cut, node_builder, until, wait_until_healthy, web};
 
 const LOCKS: &str = "tombolo create locks consistency strict index 7";
 
@@ -43,8 +43,8 @@ fn one_node_is_the_master_after_each_failover_and_return() {
 
 #[apply(simulated)]
 fn the_master_is_the_node_that_the_sentinel_names_although_a_lower_name_has_no_port() {
-    let one = Server::built(Node::builder().name("n1"), RespSettings::default(), false);
-    let builder = Node::builder().name("n2").join([one.node.status().address]);
+    let one = Server::built(node_builder("n1"), RespSettings::default(), false);
+    let builder = node_builder("n2").join([one.node.status().address]);
     let servers =
         [one, Server::serving(builder, RespSettings::default(), false, Some(Duration::ZERO))];
     wait_until_healthy(&servers);
@@ -123,7 +123,7 @@ fn a_node_that_cannot_serve_strict_tables_leaves_the_clients_to_one_that_can() {
 #[apply(simulated)]
 fn a_site_keeps_its_master_while_it_fetches_an_ordered_table_from_another_site() {
     let start = |name, zone, join: Vec<String>| {
-        let builder = Node::builder().name(name).zone(zone).join(join).sync_rate(100_000);
+        let builder = node_builder(name).zone(zone).join(join).sync_rate(100_000);
         Server::built(builder.failover_scope(FailoverScope::Site), RespSettings::default(), true)
     };
     let eu = start("n1", "eu", Vec::new());

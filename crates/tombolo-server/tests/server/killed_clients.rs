@@ -8,7 +8,7 @@ use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use crate::support::{Client, Server, pair, strict_trio, trio, until};
+use crate::support::{Client, Server, pair, strict_trio, trio, trio_with, until};
 use tombolo_node::{Ack, Call};
 use tombolo_server::resp::RespSettings;
 
@@ -113,15 +113,20 @@ fn only_the_writes_of_clients_that_left_by_themselves_are_made(servers: &[Server
     admin.ask("keys *", "*1|$4|left|");
 }
 
+/// Returns settings under which no queued write times out before its client is killed.
+fn patient() -> RespSettings {
+    RespSettings { ack_timeout: Duration::from_secs(30), ..RespSettings::default() }
+}
+
 #[test]
 fn an_ordered_table_drops_the_queued_writes_of_killed_clients_and_deleted_users() {
-    only_the_writes_of_clients_that_left_by_themselves_are_made(&trio());
+    only_the_writes_of_clients_that_left_by_themselves_are_made(&trio_with(&patient()));
 }
 
 #[test]
 fn a_strict_table_drops_the_queued_writes_of_killed_clients_and_deleted_users() {
     let dir = tempfile::tempdir().unwrap();
-    let servers = strict_trio(dir.path(), RespSettings::default());
+    let servers = strict_trio(dir.path(), patient());
     only_the_writes_of_clients_that_left_by_themselves_are_made(&servers);
 }
 

@@ -182,12 +182,13 @@ fn a_pattern_cannot_stall_the_node() {
 fn a_client_that_stalls_is_cut_off() {
     let server = Server::start(RespSettings { stall_timeout: MOMENT, ..RespSettings::default() });
     let mut client = server.connect();
-    client.command(&[b"SET", b"large", &vec![b'v'; 8 << 20]]);
-    client.expect("+OK\r\n");
+    // A request that contains the 8 MiB could stall itself.
+    client.ask("setrange large 8388607 v", ":8388608|");
     let mut half = server.connect();
     half.send("*2\r\n$3\r\nGET\r\n$4\r\nla");
     expect_close(half);
     let mut non_reader = server.connect();
+    non_reader.ask("ping", "+PONG|");
     non_reader.send("get large\r\n".repeat(10));
     until("the client that does not read is gone", || {
         client.call("info clients").as_str().unwrap().contains("connected_clients:1\r\n")
@@ -276,7 +277,7 @@ fn unauthenticated_clients_are_evicted_and_do_not_stay() {
     let settings = RespSettings {
         password: Some("secret".into()),
         max_connections: 2,
-        login_timeout: 4 * MOMENT,
+        login_timeout: Duration::from_secs(5),
         ..RespSettings::default()
     };
     let server = Server::start(settings);

@@ -5,10 +5,9 @@
 //! disconnected, so that it notices the gap.
 
 use crate::support::{
-    Server, cut, has_only_strings, heal, pair, server, until, wait_until_healthy,
+    Server, cut, has_only_strings, heal, node_builder, pair, server, until, wait_until_healthy,
 };
 use serde_json::json;
-use tombolo_node::Node;
 use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
@@ -45,7 +44,7 @@ fn a_message_reaches_the_subscribers_on_every_node() {
 /// confirmation of a subscription has to wait.
 fn pair_with_blockable_node() -> [Server; 2] {
     let one = Server::start(RespSettings::default());
-    let two = Node::builder().name("n2").join([one.node.status().address]).on_current_runtime();
+    let two = node_builder("n2").join([one.node.status().address]).on_current_runtime();
     let servers = [one, Server::built(two, RespSettings::default(), false)];
     wait_until_healthy(&servers);
     servers

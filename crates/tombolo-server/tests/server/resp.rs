@@ -7,6 +7,7 @@ use crate::support::wire::Wire;
 use crate::support::{Server, encode, pair, server, until};
 use tombolo_node::Ack;
 use tombolo_server::resp::RespSettings;
+use tombolo_world::{apply, simulated};
 
 #[test]
 fn strings_are_set_read_and_deleted() {
@@ -67,7 +68,7 @@ fn keys_and_values_of_any_bytes() {
     client.expect("$4\r\na\r\nb\r\n");
 }
 
-#[test]
+#[apply(simulated)]
 fn keys_expire() {
     let (_server, mut client) = server();
     client.ask("set k v ex 100", "+OK|");
@@ -90,7 +91,7 @@ fn keys_expire() {
     client.ask("get k", "$-1|");
     client.ask("psetex p 30 v", "+OK|");
     client.ask("get p", "$1|v|");
-    thread::sleep(Duration::from_millis(60));
+    tombolo_io::task::sleep(Duration::from_millis(60));
     client.ask("get p", "$-1|");
     client.ask("exists p", ":0|");
     client.ask("set past v exat 1", "+OK|");
@@ -133,7 +134,7 @@ fn scan_finds_every_key() {
     client.ask("keys *", "*0|");
 }
 
-#[test]
+#[apply(simulated)]
 fn parts_of_values_are_read_and_replaced() {
     let (_server, mut client) = server();
     client.ask("setrange k 3 abc", ":6|");
@@ -159,7 +160,7 @@ fn bitop_of_one_string_is_that_string() {
     }
 }
 
-#[test]
+#[apply(simulated)]
 fn keys_are_renamed_and_copied() {
     let (_server, mut client) = server();
     client.ask("rename nothing a", "-ERR no such key|");
@@ -436,7 +437,7 @@ fn each_table_has_its_own_keys() {
     assert_eq!(client.line(), "*3");
 }
 
-#[test]
+#[apply(simulated)]
 fn corner_cases_match_redis() {
     let (_server, mut client) = server();
     client.ask("getex nothing ex 0", "$-1|");

@@ -1,13 +1,12 @@
 //! Every node lists each risk of the cluster's set-up, until an operator removes the cause.
 
-use tombolo_node::Node;
 use tombolo_node::discovery::Static;
 use tombolo_node::status::Risk;
 use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::Fleet;
-use crate::support::{Server, until, web};
+use crate::support::{Server, node_builder, until, web};
 
 /// Waits until all servers list exactly the risks with these names. Returns their texts.
 #[track_caller]
@@ -32,7 +31,7 @@ fn a_node_without_a_data_directory_or_without_expect_is_named() {
     let mut fleet = Fleet::new("n1 n2 n3");
     named(fleet.servers(), &[]);
     let seeds = [fleet["n1"].node.status().address];
-    let finding = || Node::builder().name("n4").discovery(Static::new(&seeds).unwrap());
+    let finding = || node_builder("n4").discovery(Static::new(&seeds).unwrap());
     let n4 = Server::built(finding(), RespSettings::default(), false);
     let text = named(fleet.servers().chain([&n4]), &["no_data_dir", "no_expect"]);
     assert!(text.contains("Restart n4 with --data-dir") && text.contains("n4 with --expect"));

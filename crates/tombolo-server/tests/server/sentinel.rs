@@ -9,19 +9,18 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tombolo_io::task::sleep;
-use tombolo_node::Node;
 use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::{
-    Client, Server, cut, heal, pair, trio, trio_with, until, wait_until_healthy, web,
+    Client, Server, cut, heal, node_builder, pair, trio, trio_with, until, wait_until_healthy, web,
 };
 
 /// Longer than any test, so that a master which is cut off rejects its clients until the heal.
 const NAMED_AFTER_LOSS: Duration = Duration::from_secs(3_600);
 
 fn start(name: &str, join: Option<&Server>, settings: RespSettings) -> Server {
-    let builder = Node::builder().name(name).join(join.map(|other| other.node.status().address));
+    let builder = node_builder(name).join(join.map(|other| other.node.status().address));
     Server::serving(builder, settings, true, Some(NAMED_AFTER_LOSS))
 }
 
@@ -174,6 +173,8 @@ fn a_node_that_keeps_losing_its_majority_is_named_again_only_after_a_while() {
 #[apply(simulated)]
 fn another_node_that_is_cut_off_closes_its_connections_once_and_serves_on() {
     let servers = sentinels();
+    // n3 may have been the master while the others were starting. Let it notice that it is not.
+    sleep(Duration::from_secs(1));
     let mut idle = servers[2].connect();
     idle.ask("ping", "+PONG|");
     cut_off(&servers, 2);

@@ -7,12 +7,11 @@
 use std::time::Duration;
 
 use tombolo_io::task::sleep;
-use tombolo_node::Node;
 use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::{Fleet, retry_until_ok};
-use crate::support::{Server, until, wait_until_healthy, web};
+use crate::support::{Server, node_builder, until, wait_until_healthy, web};
 
 const CREATE_ZONAL: &str = "tombolo create sessions consistency zonal index 1";
 
@@ -127,7 +126,7 @@ fn closed_ports_give_a_restarted_site_no_majority_of_its_cluster() {
 #[apply(simulated)]
 fn a_new_zonal_table_has_a_snapshot_before_the_first_interval_has_passed() {
     let dir = tempfile::tempdir().unwrap();
-    let builder = Node::builder().name("n1").zone("eu").data_dir(dir.path().join("n1"));
+    let builder = node_builder("n1").zone("eu").data_dir(dir.path().join("n1"));
     let builder = builder.snapshot_every(Duration::from_secs(86_400));
     let server = Server::built(builder, RespSettings::default(), false);
     retry_until_ok(&mut server.connect(), CREATE_ZONAL);
@@ -141,10 +140,10 @@ fn a_new_zonal_table_has_a_snapshot_before_the_first_interval_has_passed() {
 fn a_node_with_a_wrong_secret_does_not_restart_its_site() {
     let dir = tempfile::tempdir().unwrap();
     let start = |builder| Server::built(builder, RespSettings::default(), true);
-    let far = start(Node::builder().name("n2").zone("us").secret("right"));
+    let far = start(node_builder("n2").zone("us").secret("right"));
     let address = far.node.status().address;
     let near = |secret| {
-        let builder = Node::builder().name("n1").zone("eu").data_dir(dir.path().join("n1"));
+        let builder = node_builder("n1").zone("eu").data_dir(dir.path().join("n1"));
         start(builder.secret(secret).join([address.clone()]).bootstrap_timeout(BOOTSTRAP_TIMEOUT))
     };
     let servers = [near("right"), far];

@@ -4,18 +4,18 @@ use std::time::Duration;
 
 use serde_json::json;
 use tombolo_io::task::sleep;
-use tombolo_node::{FailoverScope, Node};
+use tombolo_node::FailoverScope;
 use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::{Fleet, retry_until_ok};
-use crate::support::{Client, Server, heal, until, wait_until_healthy, web};
+use crate::support::{Client, Server, heal, node_builder, until, wait_until_healthy, web};
 
 /// Starts two nodes in Europe, and then two in America. The database 1 is zonal.
 fn sites() -> [Server; 4] {
     let mut addresses = Vec::new();
     let servers = [("n1", "eu/a"), ("n2", "eu/b"), ("n3", "us/a"), ("n4", "us/b")].map(|it| {
-        let builder = Node::builder().name(it.0).zone(it.1).join(addresses.clone());
+        let builder = node_builder(it.0).zone(it.1).join(addresses.clone());
         let builder = builder.failover_scope(FailoverScope::Site);
         let server = Server::serving(builder, RespSettings::default(), true, Some(Duration::ZERO));
         addresses.push(server.node.status().address);
@@ -69,6 +69,8 @@ fn clients_stay_in_their_site_also_while_it_is_cut_off() {
 fn the_lag_is_the_age_of_the_first_write_that_a_site_lacks() {
     let servers = sites();
     let [mut eu, mut us] = [1, 3].map(|at| client(&servers[at]));
+    // The writes that have created the table must reach the other site first.
+    sleep(Duration::from_secs(1));
     part(&servers);
     sleep(Duration::from_secs(20));
     assert_eq!(lag_of_america(&servers[0]), Duration::ZERO);

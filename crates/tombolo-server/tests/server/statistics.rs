@@ -7,7 +7,7 @@
 
 use std::net::TcpListener;
 
-use crate::support::{Client, Server, pair, server, until, web};
+use crate::support::{Client, Server, node_builder, pair, server, until, web};
 use serde_json::{Value, json};
 use tombolo_server::resp::RespSettings;
 
@@ -354,8 +354,7 @@ fn info_lists_all_tables_only_on_request() {
 fn info_reports_the_peak_of_memory_and_what_is_not_saved() {
     let dir = tempfile::tempdir().unwrap();
     let every = std::time::Duration::from_millis(50);
-    let builder =
-        tombolo_node::Node::builder().name("n1").data_dir(dir.path()).snapshot_every(every);
+    let builder = node_builder("n1").data_dir(dir.path()).snapshot_every(every);
     let servers = [
         Server::start(RespSettings::default()),
         Server::built(builder, RespSettings::default(), true),

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use serde_json::json;
 use tempfile::TempDir;
-use tombolo_node::{Consistency, Evict, Node};
+use tombolo_node::{Consistency, Evict};
 use tombolo_server::resp::RespSettings;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::retry_until_ok;
 use crate::support::web::{get, post, refused};
-use crate::support::{Client, Server, heal, strict_trio, until, wait_until_healthy};
+use crate::support::{Client, Server, heal, node_builder, strict_trio, until, wait_until_healthy};
 
 /// Starts three voters. The directory comes first in the result, so that `let (dir, servers) = …`
 /// drops it after the servers.
@@ -255,10 +255,10 @@ fn every_node_saves_the_number_of_a_table_that_merges_without_waiting_for_its_in
 fn a_server_with_strict_databases_waits_for_nodes_with_a_data_directory() {
     let dir = tempfile::tempdir().unwrap();
     let settings = RespSettings { consistency: Consistency::Strict, ..RespSettings::default() };
-    let learner = Server::built(Node::builder().name("n1"), settings.clone(), false);
+    let learner = Server::built(node_builder("n1"), settings.clone(), false);
     assert!(learner.connect().line().contains("--data-dir"));
     let _voters = ["n2", "n3"].map(|name| {
-        let builder = Node::builder().name(name).data_dir(dir.path().join(name));
+        let builder = node_builder(name).data_dir(dir.path().join(name));
         Server::built(builder.join([learner.node.status().address]), settings.clone(), false)
     });
     until("the database is there", || learner.node.raw_table("default").is_some());

@@ -11,14 +11,14 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tombolo_io::task;
-use tombolo_node::{Node, StartError, StopReason};
+use tombolo_node::{StartError, StopReason};
 use tombolo_server::resp::RespSettings;
 use tombolo_world::disk::Health;
 use tombolo_world::process::Process;
 use tombolo_world::{apply, simulated};
 
 use crate::support::fleet::{Fleet, retry_until_ok};
-use crate::support::{Client, Server, any_port, until, web};
+use crate::support::{Client, Server, any_port, node_builder, until, web};
 
 const LOCKS: &str = "tombolo create locks consistency strict index 7";
 
@@ -423,7 +423,7 @@ fn a_node_that_serves_only_strict_tables_does_not_deny_a_function() {
 fn a_node_without_a_disk_makes_no_other_table_of_a_number_while_its_peer_reads_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let start = |builder| Server::built(builder, RespSettings::default(), false);
-    let voter = || Node::builder().name("n1").data_dir(dir.path());
+    let voter = || node_builder("n1").data_dir(dir.path());
     let first = start(voter());
     first.connect().ask(LOCKS, "+OK|");
     let mut client = first.connect();
@@ -432,7 +432,7 @@ fn a_node_without_a_disk_makes_no_other_table_of_a_number_while_its_peer_reads_t
     drop(first);
     *Process::running().unwrap().machine.disk.health.lock() = Health::Slow;
     for _ in 0..5 {
-        let learner = start(Node::builder().name("n2").expect(2));
+        let learner = start(node_builder("n2").expect(2));
         let _voter = start(voter().join([learner.node.status().address]));
         let mut client = learner.connect();
         retry_until_ok(&mut client, "select 7");
@@ -443,7 +443,7 @@ fn a_node_without_a_disk_makes_no_other_table_of_a_number_while_its_peer_reads_t
 /// Returns a data directory with a log, which cannot be read during the next 10 s.
 fn slow_log() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let builder = Node::builder().name("n1").data_dir(dir.path());
+    let builder = node_builder("n1").data_dir(dir.path());
     Server::built(builder, RespSettings::default(), false).connect().ask(LOCKS, "+OK|");
     let set_disk = |health| *Process::running().unwrap().machine.disk.health.lock() = health;
     set_disk(Health::Hanging);
@@ -457,7 +457,7 @@ fn slow_log() -> TempDir {
 #[apply(simulated)]
 fn a_dropped_start_keeps_others_from_the_log_that_it_still_reads() {
     let dir = slow_log();
-    let start = || Node::builder().name("n1").listen(any_port()).data_dir(dir.path()).start();
+    let start = || node_builder("n1").listen(any_port()).data_dir(dir.path()).start();
     task::block_on(async {
         assert!(tokio::time::timeout(Duration::from_secs(1), start()).await.is_err());
         assert!(
@@ -470,9 +470,9 @@ fn a_dropped_start_keeps_others_from_the_log_that_it_still_reads() {
 
 #[apply(simulated)]
 fn a_start_that_reads_for_long_still_learns_that_its_name_is_taken() {
-    let first = Server::built(Node::builder().name("n1"), RespSettings::default(), false);
+    let first = Server::built(node_builder("n1"), RespSettings::default(), false);
     let dir = slow_log();
-    let twin = Node::builder().name("n1").listen(any_port()).data_dir(dir.path());
+    let twin = node_builder("n1").listen(any_port()).data_dir(dir.path());
     let started = task::block_on(twin.join([first.node.status().address]).start());
     assert!(matches!(started, Err(StartError::Stopped(StopReason::NameTaken(_)))));
 }

@@ -3,6 +3,7 @@
 
 use crate::support::{Client, Server, pair, server};
 use serde_json::json;
+use tombolo_world::{apply, simulated};
 
 #[test]
 fn ordered_tables_are_read_by_ranges() {
@@ -147,7 +148,7 @@ fn a_refused_creation_changes_nothing() {
     client.refused("select x", &["there is no table 'x'", "TOMBOLO CREATE x"]);
 }
 
-#[test]
+#[apply(simulated)]
 fn a_ttl_counts_in_milliseconds() {
     let (_server, mut client) = server();
     client.ask("tombolo create t ttl 40000", "+OK|");

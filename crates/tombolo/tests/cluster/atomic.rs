@@ -256,10 +256,12 @@ async fn records_written_for_other_nodes_stay_visible_when_the_leader_is_gone() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_that_too_few_nodes_have_is_a_timeout_on_every_node() {
     let (_nodes, tables) = cluster(2).await;
+    // The first request waits for a leader, which must not count for the timeout below.
+    run(&tables[1], put("first", "", Expect::Anything)).await.unwrap();
     for (at, table) in tables.iter().enumerate() {
         let key = at.to_string();
         let op = put(&key, "1", Expect::Anything);
-        let done = table.write_atomic(op, Ack::Count(3), Duration::from_millis(300)).await;
+        let done = table.write_atomic(op, Ack::Count(3), Duration::from_secs(2)).await;
         assert!(matches!(done, Err(WriteError::Timeout(_))), "node {at}: {done:?}");
         assert_eq!(value(table, key.as_bytes()), Some(b"1".to_vec()), "the write stays");
     }

@@ -42,7 +42,7 @@ fn bag(policy: Policy) -> TableConfig {
     TableConfig { kind: Kind::Bag, policy, ..TableConfig::default() }
 }
 
-#[tokio::test]
+#[apply(simulated)]
 async fn a_restore_rewrites_missing_or_changed_records_and_deletes_nothing() {
     let node = start("n1", &[]).await;
     let table = node.as_ref().raw_table_with("t", TableConfig::last_writer_wins()).await.unwrap();
@@ -50,7 +50,7 @@ async fn a_restore_rewrites_missing_or_changed_records_and_deletes_nothing() {
     table.insert(b"kept", b"1", None).unwrap();
     table.insert(b"changed", b"1", Some(far)).unwrap();
     table.insert(b"deleted", b"1", None).unwrap();
-    let soon = cluster_time() + Duration::from_millis(50);
+    let soon = cluster_time() + Duration::from_secs(5);
     table.insert(b"expires", b"1", Some(soon)).unwrap();
     let file = file(&node, None).await;
     table.insert(b"changed", b"1", None).unwrap();

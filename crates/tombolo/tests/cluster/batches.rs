@@ -38,9 +38,11 @@ fn reader(
         let mut changes = 0;
         while !over.load(Ordering::Relaxed) {
             for key in KEYS.iter().chain(KEYS.iter().rev()) {
+                // A catch-up can end between the read and the check after it.
+                let was_catching_up = table.is_catching_up();
                 let now = number(&table, key);
                 assert!(
-                    now >= last || table.is_catching_up(),
+                    now >= last || was_catching_up || table.is_catching_up(),
                     "{key:?} is of batch {now}, one of {last} was seen before"
                 );
                 changes += u64::from(now > last);

@@ -187,7 +187,7 @@ async fn a_registry_that_first_lists_only_the_node_itself_causes_no_bootstrap() 
     let own = free_address().to_string();
     let others = vec![first.status().address];
     let registry = Registry { own: own.clone(), others, answers: 0 };
-    let second = Node::builder().name("n2").listen(own.parse().unwrap()).discovery(registry);
+    let second = builder("n2").listen(own.parse().unwrap()).discovery(registry);
     let second = second.start().await.unwrap();
     second.wait_for_ready(TEST_TIMEOUT).await.unwrap();
     let lock = value(&second.as_ref().raw_table("t").expect("it came with the cluster"), b"lock");
@@ -199,7 +199,7 @@ async fn nodes_that_start_together_bootstrap_one_cluster() {
     let addresses: Vec<String> = (0..3).map(|_| free_address().to_string()).collect();
     let mut starting = tokio::task::JoinSet::new();
     for (number, address) in addresses.iter().enumerate() {
-        let node = Node::builder().name(&format!("n{number}")).listen(address.parse().unwrap());
+        let node = builder(&format!("n{number}")).listen(address.parse().unwrap());
         // Without a time limit, the first node cannot bootstrap a cluster before the others are
         // linked.
         let node = node.join(addresses.clone()).bootstrap_timeout(None);

@@ -9,8 +9,18 @@ use tombolo::{Ack, Database, Node, NodeBuilder, Receipt, TableConfig, WriteError
 use tombolo_io::net::Listener;
 use tombolo_node::{Order, RawTable, Transaction, TransactionError};
 
+/// Returns a builder whose cluster name belongs to this process, and so with nextest to one test.
+///
+/// Nodes keep dialling the port of a peer that has ended, and the system can give that port to a
+/// node of another test. With one cluster name for all tests, the two clusters would then merge.
 pub fn builder(name: &str) -> NodeBuilder {
-    Node::builder().name(name).listen("127.0.0.1:0".parse().unwrap())
+    let builder = Node::builder().name(name).cluster_name(&cluster_name());
+    builder.listen("127.0.0.1:0".parse().unwrap())
+}
+
+/// Returns the cluster name that [`builder`] sets.
+pub fn cluster_name() -> String {
+    format!("test-{:08}", std::process::id())
 }
 
 pub async fn start(name: &str, join: &[&Node]) -> Node {

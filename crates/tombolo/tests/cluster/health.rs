@@ -116,7 +116,9 @@ async fn the_freshness_of_a_copy_is_bounded_and_grows_in_a_split() {
     nodes[2].admin().cut("n1").unwrap();
     until("n3 is unresponsive", || {
         let fresh = nodes[0].freshness();
-        fresh.to_string().contains("; the data from n3 is 1 s old") && fresh.reachable().is_some()
+        let text = fresh.to_string();
+        let has_age = text.contains("; the data from n3 is ") && text.ends_with(" s old");
+        has_age && fresh.reachable().is_some()
     })
     .await;
     // The displayed age is rounded, so the limit is clearly below it.

@@ -156,6 +156,7 @@ async fn two_addresses_of_one_node_make_one_link() {
     for round in 0..10 {
         let b = builder(&format!("b{round}")).join([address.clone(), other.clone()]);
         let b = b.start().await.unwrap();
+        until("the nodes are linked", || !b.status().links.is_empty()).await;
         let since = b.status().links[0].since;
         tokio::time::sleep(std::time::Duration::from_millis(30)).await;
         assert_eq!(b.status().links[0].since, since, "nothing took its place");

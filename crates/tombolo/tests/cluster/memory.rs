@@ -98,7 +98,10 @@ async fn fill(evict: Evict, expires: impl Fn(u32) -> Option<SystemTime>) -> (Vec
         // Key 0 is read all the time.
         tables[0].read(&0u32.to_be_bytes(), |_| ());
         let receipt = tables[0].insert(&key, &value, expires(number)).unwrap();
-        tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
+        // Waiting keeps the queue short. But on a busy machine, 4,000 round trips take minutes.
+        if number.is_multiple_of(20) {
+            tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
+        }
     }
     equal(&tables).await;
     let is_there = |number: u32| tables[1].read(&number.to_be_bytes(), |record| record.is_some());

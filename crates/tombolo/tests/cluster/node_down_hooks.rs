@@ -465,9 +465,7 @@ async fn power_cut(config: TableConfig, by_hook: bool) {
                     table.remove_many(theirs).await.unwrap();
                 });
             }
-            // Another test may take the port of an ended node.
-            let apart = node.cluster_name(dir.path().file_name().unwrap().to_str().unwrap());
-            nodes.push(apart.data_dir(dir.path().join(name)).bootstrap().start().await.unwrap());
+            nodes.push(node.data_dir(dir.path().join(name)).bootstrap().start().await.unwrap());
         }
         until("all are linked", || {
             nodes.iter().all(|it| it.other_nodes().len() + 1 == names.len())

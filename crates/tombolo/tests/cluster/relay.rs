@@ -1,6 +1,6 @@
 //! A relay between two nodes, which can read and change what passes.
 
-use crate::common::{builder, free_address, until_healthy};
+use crate::common::{builder, unresponsive_port, until_healthy};
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -14,9 +14,12 @@ pub async fn relayed(
 ) -> Vec<Node> {
     let mut nodes: Vec<Node> = Vec::new();
     for name in ["a", "b"] {
-        let address = free_address();
+        // Keep the port until the relay has its own, which could otherwise be the same.
+        let reserved = unresponsive_port();
+        let address = reserved.local_addr().unwrap();
         let relay = relay(address, pass.clone()).await.to_string();
         let join: Vec<String> = nodes.iter().map(|node| node.status().address).collect();
+        drop(reserved);
         let node = settings(builder(name)).listen(address).advertise(&relay).join(join);
         nodes.push(node.start().await.unwrap());
     }

@@ -1,6 +1,8 @@
 //! Restarts from snapshots: of one node, of all nodes, and from damaged files.
 
-use crate::common::{builder, content, equal, start, tables, until, until_healthy, value};
+use crate::common::{
+    builder, cluster_name, content, equal, start, tables, until, until_healthy, value,
+};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tombolo::{Kind, Node, NodeBuilder, NodeEvent, OwnerDown, Policy, StartError, TableConfig};
@@ -212,25 +214,26 @@ fn rewrite(change: impl FnOnce(&mut Vec<u8>)) -> impl FnOnce(&Path) {
 
 #[tokio::test]
 async fn a_node_does_not_start_until_a_damaged_snapshot_is_removed() {
+    let own = cluster_name();
     let flipped = damaged(
-        "tombolo",
+        &own,
         rewrite(|bytes| {
             let middle = bytes.len() / 2;
             bytes[middle] ^= 1;
         }),
     );
     assert!(flipped.await.contains("checksum"));
-    let cut = damaged("tombolo", rewrite(|bytes| bytes.truncate(bytes.len() - 20)));
+    let cut = damaged(&own, rewrite(|bytes| bytes.truncate(bytes.len() - 20)));
     assert!(cut.await.contains("truncated"));
-    let longer = damaged("tombolo", rewrite(|bytes| bytes.push(0)));
+    let longer = damaged(&own, rewrite(|bytes| bytes.push(0)));
     assert!(longer.await.contains("extra data after its end"));
-    let garbage = damaged("tombolo", rewrite(|bytes| bytes.fill(b'x')));
+    let garbage = damaged(&own, rewrite(|bytes| bytes.fill(b'x')));
     assert!(garbage.await.contains("not a Tombolo snapshot"));
-    let empty = damaged("tombolo", rewrite(Vec::clear));
+    let empty = damaged(&own, rewrite(Vec::clear));
     assert!(empty.await.contains("not a Tombolo snapshot"));
     let other = damaged("another", |_| {});
     assert!(other.await.contains("cluster \"another\""));
-    let renamed = damaged("tombolo", |path| {
+    let renamed = damaged(&own, |path| {
         std::fs::rename(path, path.with_file_name("u-00.snapshot")).unwrap();
     });
     assert!(renamed.await.contains("table \"t\""));
@@ -249,7 +252,7 @@ async fn snapshots_follow_a_change_of_the_clusters_name() {
 #[tokio::test]
 async fn an_unfinished_snapshot_is_removed_and_the_previous_one_is_used() {
     let dir = tempfile::tempdir().unwrap();
-    let file = one_snapshot(dir.path(), "tombolo").await;
+    let file = one_snapshot(dir.path(), &cluster_name()).await;
     let bytes = std::fs::read(&file).unwrap();
     let half = &bytes[..bytes.len() / 2];
     std::fs::write(file.with_extension("snapshot.tmp"), half).unwrap();

@@ -3,7 +3,7 @@
 //! No test measures a time. Each checks that a small write is done while the bulk is on its way.
 
 use crate::common::{
-    TEST_TIMEOUT, builder, equal, free_address, tables, until, until_healthy, value, write,
+    TEST_TIMEOUT, builder, equal, tables, unresponsive_port, until, until_healthy, value, write,
 };
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -37,9 +37,12 @@ impl ThinLink {
         let is_stalled = Arc::new(AtomicBool::new(false));
         let mut nodes: Vec<Node> = Vec::new();
         for name in names {
-            let address = free_address();
+            // Keep the port until the relay has its own, which could otherwise be the same.
+            let reserved = unresponsive_port();
+            let address = reserved.local_addr().unwrap();
             let relay = relay(address, [&is_thin, &is_stalled].map(Arc::clone)).to_string();
             let join: Vec<String> = nodes.iter().map(|node| node.status().address).collect();
+            drop(reserved);
             let node = builder(name).listen(address).advertise(&relay).join(join);
             nodes.push(node.start().await.unwrap());
         }

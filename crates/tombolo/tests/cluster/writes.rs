@@ -219,9 +219,9 @@ async fn readers_never_miss_a_key_that_is_overwritten() {
     let (_nodes, tables) = cluster(2).await;
     let receipt = tables[0].insert(b"hot", &[0; 100], None).unwrap();
     tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
-    let end = Instant::now() + Duration::from_millis(500);
     let reader = tables[1].clone();
     let reading = std::thread::spawn(move || {
+        let end = Instant::now() + Duration::from_millis(500);
         let mut reads = 0u64;
         while Instant::now() < end {
             assert!(reader.read(b"hot", |record| record.is_some()));
@@ -229,7 +229,7 @@ async fn readers_never_miss_a_key_that_is_overwritten() {
         }
         reads
     });
-    while Instant::now() < end {
+    while !reading.is_finished() {
         let receipt = tables[0].insert(b"hot", &[1; 100], None).unwrap();
         tables[0].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();
     }

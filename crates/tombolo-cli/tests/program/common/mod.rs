@@ -1,7 +1,7 @@
 //! Node processes for the tests: started on free ports, awaited with deadlines, killed on drop.
 
 use std::fs::File;
-use std::net::TcpListener;
+use std::net::{TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -19,13 +19,18 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Finds `count` consecutive free ports and returns the first. The range lies below the system's
 /// ephemeral ports, and each test process starts at a different offset in the range.
+///
+/// A port is unbound until its node starts, and again while that node restarts. So that no other
+/// test takes the port then, this process holds the UDP port of the same number until it ends.
 pub fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = (std::process::id() * 97 % 20_000) as u16;
+    let reserve = |port| UdpSocket::bind(("127.0.0.1", port)).map(std::mem::forget).is_ok();
+    let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
     for _ in 0..1_000 {
         let offset = NEXT.fetch_add(count, Ordering::Relaxed);
         let first = 10_000 + (start + offset) % 20_000;
-        if (first..first + count).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
+        if (first..first + count).all(|port| reserve(port) && is_free(port)) {
             return first;
         }
     }

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
+use tombolo_node::FailoverScope;
 use tombolo_node::status::{ClusterState, StrictStatus};
-use tombolo_node::{FailoverScope, Node};
 use tombolo_server::resp::RespSettings;
 
-use super::{Client, Server, until};
+use super::{Client, Server, node_builder, until};
 
 /// A cluster under test. A name such as `n1@eu/a` starts the node `n1` in the zone `eu/a`.
 pub struct Fleet {
@@ -62,7 +62,7 @@ impl Fleet {
             self.addresses.remove(name);
             let disk =
                 self.disks.entry(name.into()).or_insert_with(|| tempfile::tempdir().unwrap());
-            let builder = Node::builder().name(name).data_dir(disk.path().join(name));
+            let builder = node_builder(name).data_dir(disk.path().join(name));
             let builder = builder.join(self.addresses.values().cloned()).failover_scope(self.scope);
             let builder = builder.strict_numbers(self.settings.strict_databases.clone());
             let builder = zone.into_iter().fold(builder, |it, zone| it.zone(zone));

@@ -65,7 +65,7 @@ impl Server {
         settings: RespSettings,
         fault_injection: bool,
     ) -> Server {
-        Server::built(Node::builder().name(name).join(join), settings, fault_injection)
+        Server::built(node_builder(name).join(join), settings, fault_injection)
     }
 
     pub fn built(builder: NodeBuilder, settings: RespSettings, fault_injection: bool) -> Server {
@@ -153,6 +153,14 @@ impl Server {
         client.ask(&format!("auth {user} {password}"), "+OK|");
         client
     }
+}
+
+/// Returns a builder whose cluster name belongs to this process, and so with nextest to one test.
+///
+/// Nodes keep dialling the port of a peer that has ended, and the system can give that port to a
+/// node of another test. With one cluster name for all tests, the two clusters would then merge.
+pub fn node_builder(name: &str) -> NodeBuilder {
+    Node::builder().name(name).cluster_name(&format!("test-{:08}", std::process::id()))
 }
 
 pub fn any_port() -> SocketAddr {
@@ -345,7 +353,7 @@ pub fn trio_with(settings: &RespSettings) -> [Server; 3] {
 pub fn strict_trio(dir: &Path, settings: RespSettings) -> [Server; 3] {
     let settings = RespSettings { consistency: Consistency::Strict, ..settings };
     let start = |name: &str, join: Option<&Server>| {
-        let builder = Node::builder().name(name).data_dir(dir.join(name)).strict_numbers(0..16);
+        let builder = node_builder(name).data_dir(dir.join(name)).strict_numbers(0..16);
         let join = join.map(|other| other.node.status().address);
         Server::built(builder.join(join), settings.clone(), true)
     };

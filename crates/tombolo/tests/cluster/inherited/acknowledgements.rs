@@ -1,8 +1,8 @@
 //! Writes that wait for a peer that does not answer, dies, or says goodbye.
 
-use super::freezing::{Freezer, freezable};
+use super::freezing::{Freezer, freezable, patient};
 use super::{assert_read, write};
-use crate::common::{TEST_TIMEOUT, builder, cluster, equal, start, tables, until, until_healthy};
+use crate::common::{TEST_TIMEOUT, cluster, equal, start, tables, until, until_healthy};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tombolo::{Ack, AckTimeout, Acked, Node, Receipt, WriteError};
@@ -16,13 +16,15 @@ fn wait(table: &RawTable, receipt: Receipt, ack: Ack, timeout: Duration) -> Wait
     tokio::spawn(async move { table.acknowledged(receipt, ack, timeout).await })
 }
 
-/// Starts three nodes with the table `t`. The last one can be frozen.
+/// Starts three nodes with the table `t`. The last one can be frozen, and the others wait for it.
 async fn three() -> (Vec<Node>, Vec<RawTable>, Freezer) {
-    // With this interval the writers of n1 wait for a frozen peer for as long as a test needs.
-    let rarely = Duration::from_secs(30);
-    let first = builder("n1").ping_interval(rarely).node_timeout(2 * rarely);
-    let first = first.start().await.unwrap();
-    let second = start("n2", &[&first]).await;
+    let first = patient("n1", &[]).await;
+    let second = patient("n2", &[&first]).await;
+    with_third(first, second).await
+}
+
+/// Adds a node that can be frozen to two others, and opens the table `t`.
+async fn with_third(first: Node, second: Node) -> (Vec<Node>, Vec<RawTable>, Freezer) {
     let (third, freezer) = freezable("n3", &[&first]).await;
     let nodes = vec![first, second, third];
     until_healthy(&nodes).await;
@@ -82,12 +84,11 @@ async fn waiters_with_fewer_acks_or_shorter_timeouts_return_independently() {
     let short = Duration::from_millis(200);
     let receipt = tables[0].insert(b"k", b"v", None).unwrap();
     let all = wait(&tables[0], receipt, Ack::All, TEST_TIMEOUT);
-    let hasty = wait(&tables[0], receipt, Ack::All, short);
     let two = wait(&tables[0], receipt, Ack::Count(2), TEST_TIMEOUT);
     let alone = wait(&tables[0], receipt, Ack::Local, TEST_TIMEOUT);
-    let hasty = hasty.await.unwrap().unwrap_err();
-    assert_eq!((hasty.by, hasty.missing), (vec!["n2".to_owned()], vec!["n3".to_owned()]));
     assert_eq!(*two.await.unwrap().unwrap().by, ["n2"]);
+    let hasty = wait(&tables[0], receipt, Ack::All, short).await.unwrap().unwrap_err();
+    assert_eq!((hasty.by, hasty.missing), (vec!["n2".to_owned()], vec!["n3".to_owned()]));
     alone.await.unwrap().unwrap();
     assert!(!all.is_finished());
     frozen.thaw();
@@ -98,7 +99,9 @@ async fn waiters_with_fewer_acks_or_shorter_timeouts_return_independently() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_writer_stops_waiting_for_an_unresponsive_peer() {
-    let (nodes, tables, freezer) = three().await;
+    let first = patient("n1", &[]).await;
+    let second = start("n2", &[&first]).await;
+    let (nodes, tables, freezer) = with_third(first, second).await;
     let frozen = freezer.freeze().await;
     let receipt = tables[1].insert(b"k", b"v", None).unwrap();
     let acked = tables[1].acknowledged(receipt, Ack::All, TEST_TIMEOUT).await.unwrap();

@@ -122,12 +122,13 @@ async fn an_insert_that_was_under_way_when_the_leader_died_is_uncertain() {
     assert!(ages[2].insert_new("bob", &1).await.unwrap(), "the leader works");
     let frozen = freezer.freeze().await;
     let requester = ages[2].clone().with_ack(Ack::All, TEST_TIMEOUT * 2);
-    let writer = tokio::spawn(async move { requester.insert_new("alice", &32).await });
+    let mut writer = std::pin::pin!(requester.insert_new("alice", &32).into_future());
+    assert!(crate::executors::poll_once(&mut writer).is_pending());
     // Time for the request to reach the leader's socket.
     tokio::time::sleep(Duration::from_millis(100)).await;
     drop((nodes.remove(0), ages.remove(0)));
     frozen.crash();
-    let error = writer.await.unwrap().unwrap_err();
+    let error = writer.await.unwrap_err();
     assert!(error.to_string().contains("no reply from n1"), "{error}");
     assert!(ages[1].insert_new("alice", &32).await.unwrap(), "the next leader has not made it");
     assert!(ages.iter().all(|ages| of_alice(ages) == Some(32)));

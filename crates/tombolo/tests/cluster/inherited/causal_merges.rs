@@ -224,5 +224,5 @@ async fn the_larger_side_wins_in_one_table_while_the_other_tables_merge() {
         write(&tables[0], "after", &number.to_string()).await;
         assert_read(tables, "after", Some(&number.to_string()));
     }
-    assert_eq!(open[1].unresolved(9).len(), 1);
+    until("the conflict is reported", || open[1].unresolved(9).len() == 1).await;
 }

@@ -1,9 +1,7 @@
 //! Deletes and inserts while the cluster is split, and during the initial sync of a node.
 
 use super::{assert_read, config_with_policy, later, open_tables, rejoin, remove, split, write};
-use crate::common::{
-    builder, cluster, equal, heal_all, start, tables, until, until_healthy, value,
-};
+use crate::common::{builder, cluster, equal, heal_all, tables, until, until_healthy, value};
 use tombolo::{Node, TableConfig};
 use tombolo_node::RawTable;
 use tombolo_world::{apply, simulated};
@@ -149,8 +147,10 @@ async fn writes_made_while_a_link_breaks_eventually_reach_both_sides() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_initial_sync_does_not_undo_a_concurrent_delete() {
-    let first = builder("n1").sync_rate(1_500_000).start().await.unwrap();
-    let second = start("n2", &[&first]).await;
+    // Both nodes can send a part of the table to n3, so both must send slowly.
+    let slow = |name| builder(name).sync_rate(150_000);
+    let first = slow("n1").start().await.unwrap();
+    let second = slow("n2").join([first.status().address]).start().await.unwrap();
     let mut nodes = vec![first, second];
     let mut shared = tables(&nodes, "t").await;
     for number in 0..10_000u32 {

@@ -203,7 +203,7 @@ async fn an_unused_address_blocks_nothing_and_is_dropped_when_the_registry_drops
     assert_eq!(at(&first.status().address), Some(Reachability::Linked("n1".to_owned())));
     // A node that is started at this address later is found.
     registry.say(Ok([addresses(&[&first]), vec![bad.clone()]].concat()));
-    let third = Node::builder().name("n3").listen(bad.parse().unwrap()).start().await.unwrap();
+    let third = builder("n3").listen(bad.parse().unwrap()).start().await.unwrap();
     let nodes = [first, second.clone(), third];
     until_healthy(&nodes).await;
     until("it is named", || at(&bad) == Some(Reachability::Linked("n3".to_owned()))).await;
