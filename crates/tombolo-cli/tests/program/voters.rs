@@ -27,7 +27,7 @@ impl Machines {
     }
 
     /// Returns machines for a test that cannot repeat its writes after a timeout.
-    fn patient() -> Machines {
+    fn with_long_ack_timeout() -> Machines {
         Machines { ack_timeout: "10s", ..Machines::new() }
     }
 
@@ -130,7 +130,7 @@ fn a_lock_and_its_fencing_token_survive_the_kill_of_all_nodes() {
         assert_value(node, "first", "kept from the beginning");
         node.call(&["EVAL", script, "2", "lock", "token", holder, "600000"])
     };
-    let machines = Machines::patient();
+    let machines = Machines::with_long_ack_timeout();
     let nodes = machines.trio();
     assert_eq!(lock(&nodes[1], "ada"), Reply::Integer(1));
     // Dropping a node kills its process.
@@ -318,7 +318,7 @@ fn create(node: &Node, name: &str) {
 
 #[test]
 fn a_drop_frees_a_number_through_a_crash_and_a_restore_says_that_it_is_taken() {
-    let machines = Machines::patient();
+    let machines = Machines::with_long_ack_timeout();
     let backup = machines.folder.path().join("backup").display().to_string();
     let mut node = machines.start_with(0, &[]);
     create(&node, "locks");

@@ -114,19 +114,21 @@ fn only_the_writes_of_clients_that_left_by_themselves_are_made(servers: &[Server
 }
 
 /// Returns settings under which no queued write times out before its client is killed.
-fn patient() -> RespSettings {
+fn with_long_ack_timeout() -> RespSettings {
     RespSettings { ack_timeout: Duration::from_secs(30), ..RespSettings::default() }
 }
 
 #[test]
 fn an_ordered_table_drops_the_queued_writes_of_killed_clients_and_deleted_users() {
-    only_the_writes_of_clients_that_left_by_themselves_are_made(&trio_with(&patient()));
+    only_the_writes_of_clients_that_left_by_themselves_are_made(&trio_with(
+        &with_long_ack_timeout(),
+    ));
 }
 
 #[test]
 fn a_strict_table_drops_the_queued_writes_of_killed_clients_and_deleted_users() {
     let dir = tempfile::tempdir().unwrap();
-    let servers = strict_trio(dir.path(), patient());
+    let servers = strict_trio(dir.path(), with_long_ack_timeout());
     only_the_writes_of_clients_that_left_by_themselves_are_made(&servers);
 }
 

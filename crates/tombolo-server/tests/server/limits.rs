@@ -182,7 +182,7 @@ fn a_pattern_cannot_stall_the_node() {
 fn a_client_that_stalls_is_cut_off() {
     let server = Server::start(RespSettings { stall_timeout: MOMENT, ..RespSettings::default() });
     let mut client = server.connect();
-    // A request that contains the 8 MiB could stall itself.
+    // Sending 8 MiB with `SET` could exceed the stall timeout, so `SETRANGE` creates the value.
     client.ask("setrange large 8388607 v", ":8388608|");
     let mut half = server.connect();
     half.send("*2\r\n$3\r\nGET\r\n$4\r\nla");

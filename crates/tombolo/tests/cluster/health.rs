@@ -104,6 +104,7 @@ async fn a_node_is_down_when_a_newer_process_takes_its_name() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn the_freshness_of_a_copy_is_bounded_and_grows_in_a_split() {
+    let began = std::time::Instant::now();
     let (nodes, tables) = cluster(3).await;
     until("all is fresh", || tables[0].fresh_within(Duration::from_secs(2)).is_ok()).await;
     let fresh = tables[0].freshness();
@@ -125,6 +126,7 @@ async fn the_freshness_of_a_copy_is_bounded_and_grows_in_a_split() {
     let less = Duration::from_millis(900);
     let stale = tables[0].fresh_within(less).unwrap_err();
     assert!(stale.freshness.age() > Some(less));
+    assert!(stale.freshness.age() <= Some(began.elapsed() + Duration::from_secs(1)));
     nodes[0].admin().heal();
     nodes[2].admin().heal();
     until("all is fresh again", || tables[0].fresh_within(less).is_ok()).await;

@@ -10,7 +10,10 @@ use std::time::{Duration, Instant};
 use tombolo_node::Status;
 use tombolo_node::status::{ClusterState, NodeState};
 
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+use rustix::process::{
+    Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, getrlimit, kill_process, setrlimit,
+    waitid,
+};
 use tempfile::TempDir;
 use tombolo_cli::client::{Api, Client, HttpResponse, Reply, request};
 
@@ -21,10 +24,16 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// ephemeral ports, and each test process starts at a different offset in the range.
 ///
 /// A port is unbound until its node starts, and again while that node restarts. So that no other
-/// test takes the port then, this process holds the UDP port of the same number until it ends.
+/// test takes the port then, this process keeps the UDP port of the same number bound.
 pub fn free_ports(count: u16) -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = (std::process::id() * 97 % 20_000) as u16;
+    // With `cargo test`, all tests share one process, and reserve over a thousand ports.
+    let limit = getrlimit(Resource::Nofile);
+    let wanted = limit.maximum.unwrap_or(u64::MAX).min(10_240);
+    if limit.current.is_some_and(|current| current < wanted) {
+        _ = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit });
+    }
     let reserve = |port| UdpSocket::bind(("127.0.0.1", port)).map(std::mem::forget).is_ok();
     let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
     for _ in 0..1_000 {

@@ -1,6 +1,6 @@
 //! Writes that wait for a peer that does not answer, dies, or says goodbye.
 
-use super::freezing::{Freezer, freezable, patient};
+use super::freezing::{Freezer, freezable, with_long_timeouts};
 use super::{assert_read, write};
 use crate::common::{TEST_TIMEOUT, cluster, equal, start, tables, until, until_healthy};
 use std::time::Duration;
@@ -18,8 +18,8 @@ fn wait(table: &RawTable, receipt: Receipt, ack: Ack, timeout: Duration) -> Wait
 
 /// Starts three nodes with the table `t`. The last one can be frozen, and the others wait for it.
 async fn three() -> (Vec<Node>, Vec<RawTable>, Freezer) {
-    let first = patient("n1", &[]).await;
-    let second = patient("n2", &[&first]).await;
+    let first = with_long_timeouts("n1", &[]).await;
+    let second = with_long_timeouts("n2", &[&first]).await;
     with_third(first, second).await
 }
 
@@ -99,7 +99,7 @@ async fn waiters_with_fewer_acks_or_shorter_timeouts_return_independently() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_writer_stops_waiting_for_an_unresponsive_peer() {
-    let first = patient("n1", &[]).await;
+    let first = with_long_timeouts("n1", &[]).await;
     let second = start("n2", &[&first]).await;
     let (nodes, tables, freezer) = with_third(first, second).await;
     let frozen = freezer.freeze().await;

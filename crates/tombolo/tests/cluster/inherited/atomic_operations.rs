@@ -123,9 +123,8 @@ async fn an_insert_that_was_under_way_when_the_leader_died_is_uncertain() {
     let frozen = freezer.freeze().await;
     let requester = ages[2].clone().with_ack(Ack::All, TEST_TIMEOUT * 2);
     let mut writer = std::pin::pin!(requester.insert_new("alice", &32).into_future());
-    assert!(crate::executors::poll_once(&mut writer).is_pending());
     // Time for the request to reach the leader's socket.
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert!(tokio::time::timeout(Duration::from_millis(100), &mut writer).await.is_err());
     drop((nodes.remove(0), ages.remove(0)));
     frozen.crash();
     let error = writer.await.unwrap_err();

@@ -79,7 +79,7 @@ pub async fn on_own_runtime(described: NodeBuilder) -> (Node, Freezer) {
 
 /// Starts a node whose writers keep waiting for a frozen peer, for as long as a test needs. With
 /// the default ping interval, they would skip that peer in less than a second.
-pub async fn patient(name: &str, join: &[&Node]) -> Node {
+pub async fn with_long_timeouts(name: &str, join: &[&Node]) -> Node {
     let rarely = Duration::from_secs(30);
     let builder = builder(name).ping_interval(rarely).node_timeout(2 * rarely);
     builder.join(join.iter().map(|node| node.status().address)).start().await.unwrap()

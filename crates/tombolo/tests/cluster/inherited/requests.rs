@@ -1,6 +1,6 @@
 //! Writes as concurrent requests, and pauses between them.
 
-use super::freezing::{freezable, patient};
+use super::freezing::{freezable, with_long_timeouts};
 use crate::common::{TEST_TIMEOUT, cluster, start, until, until_healthy};
 use crate::table_extensions::dump;
 use std::time::Duration;
@@ -124,7 +124,7 @@ async fn a_request_to_a_paused_table_times_out_and_another_gets_its_reply() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_stays_if_its_reply_is_late_or_its_future_is_dropped() {
-    let first = patient("n1", &[]).await;
+    let first = with_long_timeouts("n1", &[]).await;
     let (second, freezer) = freezable("n2", &[&first]).await;
     let nodes = vec![first, second];
     until_healthy(&nodes).await;
@@ -148,7 +148,7 @@ async fn a_write_stays_if_its_reply_is_late_or_its_future_is_dropped() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ping_all_returns_on_a_lone_node_and_when_a_peer_dies_meanwhile() {
-    let first = patient("n1", &[]).await;
+    let first = with_long_timeouts("n1", &[]).await;
     first.ping_all(Duration::MAX).await.unwrap();
     let second = start("n2", &[&first]).await;
     let (third, freezer) = freezable("n3", &[&first]).await;
