@@ -11,9 +11,11 @@
 //!    any other node follows their median.
 //! 2. If that majority differs from the time in use, somebody has set the clocks, or a fault has
 //!    moved them. While this node's or a linked node's clock still agrees with the time in use,
-//!    that time continues for [`CLOCK_MAJORITY_DELAY`]. Otherwise the node switches at once. So two
-//!    machines that jump together do not move the third, but if all machines are set, the cluster
-//!    follows within a second.
+//!    that time continues for [`CLOCK_MAJORITY_DELAY`]. Otherwise the node measures all linked
+//!    clocks once more, and switches if they still agree. So two machines that jump together do not
+//!    move the third, but if all machines are set, the cluster follows in about a second. The
+//!    second measurement shows that the clocks agree *at the same moment*: A's clock may have been
+//!    corrected since the first measurement, just before B's clock made the same jump.
 //! 3. Without a majority, the time in use continues. That is the case for two nodes of which one
 //!    has jumped.
 //! 4. A node that has joined and has no link also counts the times of the processes that refuse to
@@ -23,8 +25,8 @@
 //! After a link is gone, the last measurement of the peer's clock still counts, until the peer is
 //! removed from the membership list. So a node that is cut off keeps the right time even if its own
 //! clock jumps. If that measurement showed a wrong clock, the node stores the cluster time in its
-//! place, unless a majority of the clocks disagrees with the cluster time. A node that has never
-//! met another one follows its own clock.
+//! place, unless the measurement belongs to a majority that the node may still follow. A node that
+//! has never met another one follows its own clock.
 
 use crate::id::Incarnation;
 use crate::time::Millis;
@@ -39,6 +41,8 @@ use alloc::vec::Vec;
 struct PeerClock {
     /// Offset of the peer's wall clock from this node's monotonic clock, in milliseconds.
     ahead: i64,
+    /// The monotonic time at which this node asked for the reading. The reading is not older.
+    requested_at: Millis,
     linked: bool,
 }
 
@@ -58,6 +62,9 @@ pub struct ClusterClock {
     refusals: BTreeMap<String, (i64, Millis)>,
     /// The time since which a majority of the clocks has disagreed with the cluster time.
     outvoted_since: Option<Millis>,
+    /// The time since which this node's clock and all linked clocks have seemed to disagree with
+    /// the cluster time. Only the readings that were requested later can confirm that.
+    all_moved_since: Option<Millis>,
 }
 
 impl ClusterClock {
@@ -71,6 +78,7 @@ impl ClusterClock {
             peers: BTreeMap::new(),
             refusals: BTreeMap::new(),
             outvoted_since: None,
+            all_moved_since: None,
         }
     }
 
@@ -79,7 +87,7 @@ impl ClusterClock {
         shifted(monotonic, self.ahead)
     }
 
-    /// This node's wall clock, assuming that nobody has set the clock since the last tick.
+    /// This node's wall clock, assuming that nobody has set the clock since the last reading.
     pub fn wall(&self, monotonic: Millis) -> Millis {
         shifted(monotonic, self.own)
     }
@@ -87,6 +95,13 @@ impl ClusterClock {
     /// Offset of the cluster time from the monotonic clock, in milliseconds.
     pub fn ahead(&self) -> i64 {
         self.ahead
+    }
+
+    /// True if this node is about to follow a jump of all clocks, and needs a new reading of the
+    /// clock of `peer` for that.
+    pub(crate) fn needs_confirmation(&self, peer: Incarnation) -> bool {
+        let reading = self.peers.get(&peer);
+        self.all_moved_since.zip(reading).is_some_and(|(since, it)| it.requested_at <= since)
     }
 
     /// Records that this node's wall clock shows `wall`, and chooses the cluster time again.
@@ -115,7 +130,7 @@ impl ClusterClock {
             // The peer read its clock during the round trip. The midpoint is off by at most half of
             // the round trip.
             let ahead = offset_between(wall, sent_at.plus(round_trip / 2));
-            self.peers.insert(peer, PeerClock { ahead, linked: true });
+            self.peers.insert(peer, PeerClock { ahead, requested_at: sent_at, linked: true });
             self.choose(monotonic);
         }
     }
@@ -157,7 +172,7 @@ impl ClusterClock {
     /// time. The handshake counts as a measurement until there is a better one, so that a jump of
     /// the peer's clock is noticed from the start.
     pub fn linked(&mut self, peer: Incarnation) {
-        let agreed = PeerClock { ahead: self.ahead, linked: true };
+        let agreed = PeerClock { ahead: self.ahead, requested_at: Millis(0), linked: true };
         self.peers.entry(peer).or_insert(agreed).linked = true;
     }
 
@@ -165,12 +180,20 @@ impl ClusterClock {
     pub fn unlinked(&mut self, peer: Incarnation) {
         if let Some(reading) = self.peers.get_mut(&peer) {
             reading.linked = false;
-            // Without a link, this node would not notice when the peer's wrong clock is corrected.
-            // The outdated reading could form a majority with another clock that jumps much later.
-            // So replace a wrong reading by the cluster time. But keep the reading if a majority
-            // disagrees with the cluster time, because the peer's clock may then be right.
-            if self.outvoted_since.is_none() && reading.ahead.abs_diff(self.ahead) > self.max_drift
-            {
+        }
+        // While a majority disagrees with the cluster time, the peer's clock may be right.
+        if self.outvoted_since.is_none() || self.needs_confirmation(peer) {
+            self.replace_wrong_readings_of(|it| it == peer);
+        }
+    }
+
+    /// Replaces the wrong readings of the `chosen` peers by the cluster time, if those peers have
+    /// no link. This node would not notice when such a clock is corrected, and the outdated reading
+    /// could form a majority with another clock that jumps much later.
+    fn replace_wrong_readings_of(&mut self, chosen: impl Fn(Incarnation) -> bool) {
+        for (_, reading) in self.peers.iter_mut().filter(|(peer, it)| !it.linked && chosen(**peer))
+        {
+            if reading.ahead.abs_diff(self.ahead) > self.max_drift {
                 reading.ahead = self.ahead;
             }
         }
@@ -204,22 +227,19 @@ impl ClusterClock {
         else {
             // No majority of the clocks agrees, so the cluster time continues. The delay before a
             // large jump (`CLOCK_MAJORITY_DELAY`) starts again with the next majority.
-            self.outvoted_since = None;
-            return;
+            return self.cancel_jump();
         };
         let own = self.own.abs_diff(middle) <= self.max_drift;
         // This node's clock is read exactly, a peer's clock only to within half of a round trip.
         let chosen = if own { self.own } else { middle };
         let off = chosen.abs_diff(self.ahead);
-        // Delay a large jump while this node's or a linked peer's clock still shows the old time,
-        // because a fault may have moved the other clocks (step 2 of the module overview).
-        if off > 2 * self.max_drift && self.has_clock_on_cluster_time() {
-            let since = *self.outvoted_since.get_or_insert(monotonic);
-            if monotonic.since(since) < CLOCK_MAJORITY_DELAY {
-                return;
-            }
+        if off <= 2 * self.max_drift {
+            self.cancel_jump();
+        } else if !self.may_jump(monotonic) {
+            return;
         }
         self.outvoted_since = None;
+        self.all_moved_since = None;
         // Ignore measurement noise, so that the time does not jitter. Two local readings may differ
         // by a millisecond, and a peer's clock is measured less exactly.
         let noise = if own { 1 } else { self.max_drift / 4 };
@@ -256,12 +276,27 @@ impl ClusterClock {
         (2 * count > clocks.len()).then(|| clocks[from + count / 2])
     }
 
-    /// True if this node has a link, and its own or a linked clock still agrees with the cluster
-    /// time. A node without links has no peers to stay in step with.
-    fn has_clock_on_cluster_time(&self) -> bool {
-        let linked = self.peers.values().filter(|reading| reading.linked);
-        let mut clocks = linked.map(|reading| reading.ahead).chain([self.own]);
-        self.is_linked() && clocks.any(|clock| clock.abs_diff(self.ahead) <= self.max_drift)
+    /// Returns true if the node may now follow a majority that is far from the cluster time. That
+    /// jump is delayed while this node's or a linked peer's clock may show the old time, because a
+    /// fault may have moved the other clocks (step 2 of the module overview).
+    fn may_jump(&mut self, monotonic: Millis) -> bool {
+        let outvoted_since = *self.outvoted_since.get_or_insert(monotonic);
+        let has_moved = |clock: i64| clock.abs_diff(self.ahead) > self.max_drift;
+        let mut linked = self.peers.values().filter(|reading| reading.linked);
+        let all_moved = has_moved(self.own) && linked.clone().all(|it| has_moved(it.ahead));
+        self.all_moved_since = all_moved.then(|| self.all_moved_since.unwrap_or(monotonic));
+        // A node without links has no peers to stay in step with.
+        !self.is_linked()
+            || monotonic.since(outvoted_since) >= CLOCK_MAJORITY_DELAY
+            || self.all_moved_since.is_some_and(|since| linked.all(|it| it.requested_at > since))
+    }
+
+    /// Ends the wait for a large jump, because no majority supports that jump any more.
+    fn cancel_jump(&mut self) {
+        self.all_moved_since = None;
+        if self.outvoted_since.take().is_some() {
+            self.replace_wrong_readings_of(|_| true);
+        }
     }
 }
 
@@ -372,7 +407,41 @@ mod tests {
         assert_eq!(bench.ahead(), 0, "one of three keeps to it");
         bench.peers.insert(Incarnation(2), -5_000_000);
         bench.pass(1_000);
+        assert_eq!(bench.ahead(), 0, "the clocks must be measured once more");
+        bench.pass(1_000);
         assert_eq!(bench.ahead(), -5_000_000);
+    }
+
+    #[test]
+    fn corrected_clocks_form_no_majority_with_a_clock_that_makes_the_same_jump_next() {
+        for (peers, loses_links) in [(1, false), (1, true), (2, false), (2, true)] {
+            let mut bench = TestClocks::new(peers);
+            bench.peers.values_mut().for_each(|ahead| *ahead = HOUR as i64);
+            bench.pass(5_000);
+            // The peers' clocks are corrected, and this node's clock jumps before the next probes.
+            bench.peers.values_mut().for_each(|ahead| *ahead = 0);
+            bench.own = HOUR as i64;
+            bench.clock.tick(bench.monotonic, bench.monotonic.plus(HOUR));
+            assert_eq!(bench.ahead(), 0);
+            if loses_links {
+                core::mem::take(&mut bench.peers).keys().for_each(|it| bench.clock.unlinked(*it));
+            }
+            bench.pass(2 * CLOCK_MAJORITY_DELAY);
+            assert_eq!(bench.ahead(), 0);
+        }
+    }
+
+    #[test]
+    fn the_reading_of_an_absent_peer_does_not_outlast_its_majority() {
+        let mut bench = TestClocks::new(2);
+        bench.peers.values_mut().for_each(|ahead| *ahead = HOUR as i64);
+        bench.pass(5_000);
+        bench.peers = [(Incarnation(2), 0)].into();
+        bench.clock.unlinked(Incarnation(1));
+        bench.pass(5_000);
+        bench.clock.unlinked(Incarnation(2));
+        bench.clock.tick(bench.monotonic, bench.monotonic.plus(HOUR));
+        assert_eq!(bench.ahead(), 0);
     }
 
     #[test]

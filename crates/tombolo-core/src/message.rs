@@ -95,6 +95,13 @@ pub enum Message {
     /// Announces dropped tables (rule "Dropped tables"). Sent on a new link before the tables are
     /// announced, and at every drop.
     Dropped(Vec<Dropped>),
+    /// Takes back the sender's [`Message::TableConfig`]: the sender has removed its replica, which
+    /// never opened, because a strict table has taken the name (rule "Strict tables"). Unlike a
+    /// drop, this message leaves the receiver's replica as it is.
+    Withdrawn {
+        /// The table.
+        table: TableId,
+    },
     /// Says that the sender's next op of the table has the sequence number `seq + 1`. Sent when
     /// replication begins on a link, and again after ops were dropped from a full queue
     /// (rule "Slow peers").
@@ -189,7 +196,8 @@ impl Message {
     pub fn table(&self) -> Option<TableId> {
         match self {
             Message::TableConfig { name, .. } => Some(TableId::of(name)),
-            Message::Attach { table, .. }
+            Message::Withdrawn { table }
+            | Message::Attach { table, .. }
             | Message::Ack { table, .. }
             | Message::Sync { table, .. }
             | Message::Report { table, .. }
@@ -659,6 +667,7 @@ impl fmt::Display for Message {
                     nodes.iter().map(|node| alloc::format!("{}", node.id)).collect();
                 write!(f, "membership: {}", names.join(", "))
             }
+            Message::Withdrawn { .. } => f.write_str("I no longer have the table"),
             Message::Released => f.write_str("my requests do not need you any more"),
             Message::ClockRequest { .. } => f.write_str("which time does your wall clock show?"),
             Message::ClockReply { wall, .. } => write!(f, "my wall clock shows {} ms", wall.0),

@@ -101,8 +101,8 @@ pub(crate) const REQUEST_MEMORY_SPAN: u64 = 600_000;
 
 /// The delay before a node follows a majority of clocks that has jumped away from the cluster time
 /// (10 min). For example, if the clocks of A and B jump an hour ahead, and C's clock does not, all
-/// three keep the old time for this long. There is no delay if neither this node's clock nor a
-/// linked node's clock shows the old time.
+/// three keep the old time for this long. If neither this node's clock nor a linked node's clock
+/// shows the old time, the node waits only for one more measurement of those clocks.
 pub(crate) const CLOCK_MAJORITY_DELAY: u64 = 600_000;
 
 /// If a process refuses to link because its time differs, that time counts for this long among the

@@ -57,6 +57,13 @@ fn a_node_that_has_written_during_a_partition_does_not_wait_for_the_merge() {
     digest(7_511_127);
 }
 
+/// In this seed, a node removes a new table because of an old strict table of the same name, while
+/// the table opens on another node. The third node must not wait for the first.
+#[test]
+fn nodes_converge_after_one_has_removed_a_table_for_a_strict_table() {
+    digest(7_523_294);
+}
+
 /// In these seeds, a small table changes its leader while a large table syncs over a thin link.
 #[test]
 fn no_client_waits_for_the_sync_of_another_table() {

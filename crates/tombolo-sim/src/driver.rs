@@ -127,6 +127,8 @@ impl World {
         }
         self.refresh_time(process);
         let now = self.monotonic();
+        let wall = self.wall(process);
+        self.procs[process].node.read_wall_for(now, &event, || wall);
         let effects = self.procs[process].node.handle(now, event);
         self.carry_out(process, effects);
     }

@@ -506,3 +506,10 @@ fn the_garbage_of_an_overwritten_key_may_wait_for_a_node_that_knows_the_key() {
 fn an_old_report_of_an_absent_node_frees_no_record_of_its_lease() {
     passes(25_634_438);
 }
+
+/// One of two clocks is corrected, and then the other clock makes the same jump. The nodes must not
+/// take the outdated reading and the new one for a majority.
+#[test]
+fn a_corrected_clock_forms_no_majority_with_a_clock_that_jumps_next() {
+    passes(25_803_722);
+}

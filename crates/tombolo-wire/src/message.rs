@@ -47,6 +47,7 @@ const BUSY: u8 = 23;
 const RELEASED: u8 = 25;
 const MEMORY: u8 = 30;
 const FUNCTIONS: u8 = 39;
+const WITHDRAWN: u8 = 40;
 
 const JOIN_STATES: Tags<JoinState> =
     &[(0, JoinState::Searching), (1, JoinState::Joining), (2, JoinState::Joined)];
@@ -223,6 +224,7 @@ fn read_message(reader: &mut FieldReader<'_>, kind: u8) -> DecodeResult<Message>
             MIN_DROPPED_BYTES,
             read_dropped,
         )?),
+        WITHDRAWN => Message::Withdrawn { table: read_table(reader.name_frame("withdrawn"))? },
         RELEASED => Message::Released,
         MEMBERSHIP => Message::Membership(read_nodes(reader.name_frame("membership"))?),
         CLOCK_REQUEST => Message::ClockRequest {
@@ -248,6 +250,7 @@ pub fn encode_message(out: &mut Vec<u8>, message: &Message) {
                 write::varint(out, (*generations).into());
             });
         }),
+        Message::Withdrawn { table } => framed(out, WITHDRAWN, |out| write::u64(out, table.0)),
         Message::Attach { table, seq } => framed(out, ATTACH, |out| {
             write::u64(out, table.0);
             write::varint(out, *seq);

@@ -110,6 +110,10 @@ pub(super) struct Catalog<T> {
     /// The nodes that report a link to a node that has left, as the tables know them.
     linked_to_leaving: BTreeSet<Incarnation>,
     roster: Arc<Roster>,
+    /// The highest session number of any sync that a removed table has requested. A table that
+    /// never opened can be created again with the same id, while responses to its syncs are still
+    /// in flight. So new tables number their syncs from here, and ignore those responses.
+    last_removed_session: u64,
 }
 
 impl<T> Index<TableId> for Catalog<T> {
@@ -129,6 +133,7 @@ impl<T: TableHost> Catalog<T> {
             awaited: BTreeSet::new(),
             linked_to_leaving: BTreeSet::new(),
             roster: Arc::default(),
+            last_removed_session: 0,
         }
     }
 
@@ -199,6 +204,7 @@ impl<T: TableHost> Catalog<T> {
             table.set_nodes(self.awaited.clone());
             table.set_linked_to_leaving(&self.linked_to_leaving);
             table.set_roster(Arc::clone(&self.roster));
+            table.skip_sessions(self.last_removed_session);
         });
         let entry = CatalogEntry {
             name: name.into(),
@@ -230,6 +236,8 @@ impl<T: TableHost> Catalog<T> {
 
     /// Removes a table.
     pub(super) fn remove(&mut self, id: TableId) {
+        let last_session = self.with(id, |table| table.last_session());
+        self.last_removed_session = self.last_removed_session.max(last_session);
         self.tables.remove(&id);
         self.host.remove(id);
     }
@@ -249,6 +257,15 @@ impl<T: TableHost> Catalog<T> {
     /// wins over one that was never used.
     pub(super) fn settle(&mut self, id: TableId) {
         self.of(id).history.settle();
+    }
+
+    /// Records that the table's config is in use, if this replica has seen a write: the table must
+    /// then have opened on some node. Call this before removing a table because it is unused. The
+    /// peers may have this replica's report, and rely on its `seen` never shrinking.
+    pub(super) fn settle_if_written(&mut self, id: TableId) {
+        if self.with(id, |table| !table.seen().is_empty()) {
+            self.settle(id);
+        }
     }
 
     /// Opens a table: it accepts writes from now on.
@@ -400,13 +417,13 @@ pub struct NewTable<'a> {
 }
 
 /// The configs that peers have sent under the name of a strict table, keyed by the peer and the
-/// table's full name. Only the latest config of each is kept.
-type PostponedConfigs = BTreeMap<(Incarnation, String), (TableConfig, ConfigHistory)>;
+/// table's id. Each comes with the table's full name. Only the latest config of each is kept.
+type PostponedConfigs = BTreeMap<(Incarnation, TableId), (String, TableConfig, ConfigHistory)>;
 
 /// The names of the strict tables, which ordinary tables must not take (rule "Strict tables").
 ///
 /// If a peer announces an ordinary table with such a name, its config is *postponed*: it is kept
-/// here, in case the strict table is dropped later.
+/// here, in case the strict table is dropped later, or the ordinary table opens on some node.
 #[derive(Default, Debug)]
 pub(super) struct StrictNames {
     names: BTreeSet<String>,
@@ -435,7 +452,13 @@ impl StrictNames {
         config: &TableConfig,
         history: &ConfigHistory,
     ) {
-        self.postponed.insert((peer, name.into()), (config.clone(), history.clone()));
+        let announced = (name.into(), config.clone(), history.clone());
+        self.postponed.insert((peer, TableId::of(name)), announced);
+    }
+
+    /// Forgets a postponed config that the peer has replaced or withdrawn.
+    pub(super) fn forget_config(&mut self, peer: Incarnation, table: TableId) {
+        self.postponed.remove(&(peer, table));
     }
 
     pub(super) fn take_postponed(&mut self) -> PostponedConfigs {

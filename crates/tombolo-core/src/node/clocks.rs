@@ -120,6 +120,11 @@ impl ClockMonitor {
         }
     }
 
+    /// Applies a reading of the wall clock that was taken between two ticks.
+    pub(super) fn read_wall(&mut self, now: Millis, wall: Millis) {
+        self.time.tick(now, wall);
+    }
+
     /// Applies a reading of the wall clock, probes the peers that are due, and reports wrong
     /// clocks.
     pub(super) fn tick(
@@ -142,9 +147,13 @@ impl ClockMonitor {
     }
 
     /// Returns the peers to ask for their wall clock now: normally all that were not asked for an
-    /// interval, but only one at a time if this node is idle and has many peers.
+    /// interval, but only one at a time if this node is idle and has many peers. If all clocks seem
+    /// to have jumped, the peers are asked early, to confirm that.
     fn take_due_probes(&mut self, now: Millis, is_at_rest: bool) -> Vec<Incarnation> {
-        let due = self.probes.iter().filter(|(_, probe)| now.since(probe.sent) >= self.interval);
+        let due = self.probes.iter().filter(|(peer, probe)| {
+            now.since(probe.sent) >= self.interval
+                || probe.unanswered.is_none() && self.time.needs_confirmation(**peer)
+        });
         if !(is_at_rest && self.trusts_many_peers(now)) {
             return due.map(|(peer, _)| *peer).collect();
         }

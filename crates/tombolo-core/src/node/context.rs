@@ -283,8 +283,11 @@ pub(super) fn agree(
     history: &ConfigHistory,
 ) -> Agreement {
     let Some(id) = cx.catalog.find(name) else { return Agreement::Mismatch };
+    let fits = cx.catalog[id].config.can_become(config);
+    if !fits {
+        cx.catalog.settle_if_written(id);
+    }
     let entry = &cx.catalog[id];
-    let fits = entry.config.can_become(config);
     if !history.wins_over(config, &entry.history, &entry.config) {
         let may_be_replaced = fits || !history.is_settled();
         if entry.history.is_settled() && entry.config != *config && may_be_replaced {

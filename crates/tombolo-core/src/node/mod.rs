@@ -177,6 +177,15 @@ impl<T: TableHost> Node<T> {
         self.cx.effects.take()
     }
 
+    /// Reads the machine's wall clock with `wall`, if `event` asks for that clock. The driver calls
+    /// this before [`Node::handle`]. Otherwise the node replies with the reading of its last tick,
+    /// and a peer may count a wrong clock that has been corrected since.
+    pub fn read_wall_for(&mut self, now: Millis, event: &Event, wall: impl FnOnce() -> Millis) {
+        if let Event::Received { message: Message::ClockRequest { .. }, .. } = event {
+            self.cx.clocks.read_wall(now, wall());
+        }
+    }
+
     fn on_event(&mut self, now: Millis, event: Event) {
         let Node { cx, replication, leaders, membership, .. } = self;
         match event {
@@ -269,6 +278,7 @@ impl<T: TableHost> Node<T> {
             Message::TableConfig { name, config, history } => {
                 self.on_table_config(now, from, &name, &config, &history);
             }
+            Message::Withdrawn { table } => self.on_withdrawn(from, table),
             // Ignore messages about unknown tables. A table that is dropped and created again gets
             // a new id, and one of the two nodes may not have learned of the drop yet.
             _ if message.table().is_some_and(|table| !cx.catalog.has(table)) => {}
@@ -971,18 +981,44 @@ impl<T: TableHost> Node<T> {
     pub fn set_strict_names(&mut self, now: Millis, names: BTreeSet<String>) -> Vec<Effect> {
         for name in self.strict_names.set_names(names) {
             let Some(id) = self.cx.catalog.find(&name) else { continue };
+            self.cx.catalog.settle_if_written(id);
             if !self.cx.catalog[id].history.is_settled() {
-                self.remove_table(id);
+                self.withdraw_table(id);
                 continue;
             }
             // Send the peers the table's config again. When they first got the config, the table
             // may not have opened yet. They would then have left the name to the strict table.
             self.cx.send_config_to_all(id);
         }
-        for ((from, name), (config, history)) in self.strict_names.take_postponed() {
+        self.retry_postponed_configs(now);
+        self.cx.effects.take()
+    }
+
+    /// Removes a table that has never opened, and tells the peers. Otherwise they would wait for
+    /// this node's records, and would not start replicating again if the table came back.
+    fn withdraw_table(&mut self, table: TableId) {
+        self.remove_table(table);
+        for to in self.cx.links.peers() {
+            self.cx.effects.send(to, Message::Withdrawn { table });
+        }
+    }
+
+    /// Handles a peer that has removed its replica of `table`. For this table, both nodes return to
+    /// the state of a new link: they replicate it again once each has the other's config.
+    fn on_withdrawn(&mut self, from: Incarnation, table: TableId) {
+        self.strict_names.forget_config(from, table);
+        if let Some(entry) = self.cx.catalog.get(table) {
+            self.cx.effects.send(from, entry.config_message());
+            self.stop_sharing(from, table);
+        }
+    }
+
+    /// Handles the configs that peers have sent under the names of strict tables, as if they had
+    /// just arrived. Those that must still wait are postponed again.
+    fn retry_postponed_configs(&mut self, now: Millis) {
+        for ((from, _), (name, config, history)) in self.strict_names.take_postponed() {
             self.on_table_config(now, from, &name, &config, &history);
         }
-        self.cx.effects.take()
     }
 
     /// Alters a table on this node, and announces the change to the cluster.
@@ -1082,6 +1118,7 @@ impl<T: TableHost> Node<T> {
         history: &ConfigHistory,
     ) {
         let (base, generation) = split_name(name);
+        self.strict_names.forget_config(from, TableId::of(name));
         if let Err(error) = config.check() {
             return self.refuse_peer(from, base, error);
         }
@@ -1134,6 +1171,11 @@ impl<T: TableHost> Node<T> {
         if id == TableId::of(name) && !self.shares(from, id) {
             self.cx.catalog.set_mismatch(id, from, None);
             self.merge_control(now).meet(from, id);
+        }
+        // Other peers may have announced this table before it had opened anywhere. They start
+        // replicating when they get this node's config, and do not send their own config again.
+        if is_new && self.strict_names.has(base) {
+            self.retry_postponed_configs(now);
         }
     }
 

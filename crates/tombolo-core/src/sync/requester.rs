@@ -393,6 +393,11 @@ impl Syncs {
         self.last_session
     }
 
+    /// Makes the next sync get a session number above `session`.
+    pub fn skip_sessions(&mut self, session: u64) {
+        self.last_session = self.last_session.max(session);
+    }
+
     /// The time at which the running sync with `peer` was requested, or last got a message. `None`
     /// if no sync with `peer` is running.
     pub fn last_activity(&self, peer: Incarnation) -> Option<Millis> {

@@ -447,6 +447,16 @@ impl<S: Store> Table<S> {
         self.syncs.forget(peer);
     }
 
+    /// The session number of the latest sync that this table has requested, from any peer.
+    pub(crate) fn last_session(&self) -> u64 {
+        self.syncs.last_session()
+    }
+
+    /// Makes the next sync of this table get a session number above `session`.
+    pub(crate) fn skip_sessions(&mut self, session: u64) {
+        self.syncs.skip_sessions(session);
+    }
+
     /// The peers that this node's ops go to, with the progress of each.
     pub fn attached_peers(&self) -> impl Iterator<Item = (Incarnation, &PeerProgress)> {
         self.peers.iter()

@@ -1,6 +1,7 @@
 //! Peers with wrong clocks.
 
 use crate::memory::{Memory, NOW, linked, me, peer};
+use crate::peers::messages_to;
 use tombolo_core::{
     Change, ConfigHistory, Dot, Effect, EntryRef, Event, Message, Millis, Node, NodeInfo, Notice,
     OpRef, Settings, TableConfig, TableHost, Timestamp, WriteMeta,
@@ -136,4 +137,34 @@ fn timestamps_return_to_the_present_after_a_wrong_clock_unless_they_decide_about
         assert_eq!(table.write(right, b"k", put(b"late")).unwrap().timestamp.millis(), expected);
         assert_eq!(table.visible(b"k", right).len(), 1);
     }
+}
+
+#[test]
+fn a_probe_gets_the_present_time_of_a_clock_that_was_corrected_since_the_last_tick() {
+    let mut node = linked();
+    node.handle(NOW, Event::Tick { wall: NOW.plus(60_000) });
+    let message = Message::ClockRequest { sent_at: NOW };
+    let probe = Event::Received { from: peer().incarnation(), message };
+    node.read_wall_for(NOW, &probe, || NOW);
+    let reply = Message::ClockReply { sent_at: NOW, wall: NOW };
+    assert_eq!(messages_to(node.handle(NOW, probe), &peer()), [reply]);
+}
+
+#[test]
+fn a_node_asks_again_at_once_before_it_follows_a_jump_of_all_clocks() {
+    let mut node = linked();
+    let jumped = |now: Millis| now.plus(60_000);
+    let receives_time = |node: &mut Node<Memory>, now| {
+        let message = Message::ClockReply { sent_at: now, wall: jumped(now) };
+        node.handle(now, Event::Received { from: peer().incarnation(), message });
+    };
+    receives_time(&mut node, NOW);
+    node.handle(NOW, Event::Tick { wall: jumped(NOW) });
+    receives_time(&mut node, NOW);
+    assert_eq!(node.clock().ahead(), 0, "this reading may be from before the own clock's jump");
+    let now = NOW.plus(10);
+    let effects = node.handle(now, Event::Tick { wall: jumped(now) });
+    assert!(messages_to(effects, &peer()).contains(&Message::ClockRequest { sent_at: now }));
+    receives_time(&mut node, now);
+    assert_eq!(node.clock().ahead(), 60_000);
 }

@@ -1,9 +1,12 @@
 //! A node creates, alters and opens tables, with its own configs and those of a peer.
 
 use crate::memory::{Memory, NOW, linked, me, peer};
+use crate::peers::{messages_to, session};
+use std::collections::BTreeSet;
 use tombolo_core::{
-    ConfigHistory, CreateTableError, Dropped, Effect, Event, JoinState, Kind, Merge, Message, Node,
-    Notice, Policy, Settings, TableConfig, TableConfigError, TableId,
+    Change, ConfigHistory, CreateTableError, Dropped, Effect, Event, JoinState, Kind, Merge,
+    Message, Node, NodeId, Notice, Policy, Settings, TableConfig, TableConfigError, TableHost,
+    TableId,
 };
 
 fn receives_config(
@@ -82,10 +85,9 @@ fn the_alteration_of_a_peer_is_adopted() {
 #[test]
 fn another_kind_is_a_mismatch() {
     let mut node = linked();
-    let in_use = ConfigHistory::from_past(Vec::new(), true).unwrap();
-    receives_config(&mut node, &sorted(), &in_use);
+    receives_config(&mut node, &sorted(), &in_use());
     let other = TableConfig::last_writer_wins();
-    let effects = receives_config(&mut node, &other, &in_use);
+    let effects = receives_config(&mut node, &other, &in_use());
     let [Notice::Mismatch(mismatch)] = notices(&effects)[..] else { panic!("{effects:?}") };
     assert_eq!((&mismatch.ours, &mismatch.theirs), (&sorted(), &other));
     assert_eq!(attached(&effects), []);
@@ -101,8 +103,7 @@ fn a_table_that_was_never_in_use_gives_way_to_one_of_another_shape() {
     let mut node = linked();
     node.create(NOW, "t", sorted()).unwrap();
     let other = TableConfig::last_writer_wins();
-    let in_use = ConfigHistory::from_past(Vec::new(), true).unwrap();
-    let effects = receives_config(&mut node, &other, &in_use);
+    let effects = receives_config(&mut node, &other, &in_use());
     assert!(matches!(notices(&effects)[..], [Notice::Overruled(_)]));
     assert_eq!((declared_tables(&effects).len(), attached(&effects)), (1, vec![TableId::of("t")]));
     let views = node.table_views();
@@ -177,4 +178,92 @@ fn a_table_stays_closed_while_the_config_of_a_peer_gives_way() {
         node.table_views().iter().all(|view| view.writable)
     };
     assert!(opens(true) && !opens(false));
+}
+
+fn strict_names(names: &[&str]) -> BTreeSet<String> {
+    names.iter().map(ToString::to_string).collect()
+}
+
+fn in_use() -> ConfigHistory {
+    ConfigHistory::from_past(Vec::new(), true).unwrap()
+}
+
+fn receives_withdrawal(node: &mut Node<Memory>) -> Vec<Effect> {
+    let message = Message::Withdrawn { table: TableId::of("t") };
+    node.handle(NOW, Event::Received { from: peer().incarnation(), message })
+}
+
+#[test]
+fn peers_learn_that_a_strict_table_has_replaced_an_unopened_table() {
+    let mut node = linked();
+    receives_config(&mut node, &sorted(), &ConfigHistory::default());
+    let effects = node.set_strict_names(NOW, strict_names(&["t"]));
+    assert_eq!(messages_to(effects, &peer()), [Message::Withdrawn { table: TableId::of("t") }]);
+    assert!(node.table_views().is_empty());
+}
+
+/// The peer may already have a report of that write, so the replica must not become empty again.
+#[test]
+fn an_unopened_table_that_has_seen_a_write_is_not_replaced() {
+    let with_write = || {
+        let mut node = linked();
+        receives_config(&mut node, &sorted(), &ConfigHistory::default());
+        let put = Change::Put { value: b"v", expires: None, owner: None };
+        node.tables().with(TableId::of("t"), |table| {
+            table.open();
+            assert!(table.write(NOW, b"k", put).is_some());
+        });
+        node
+    };
+    let mut node = with_write();
+    node.set_strict_names(NOW, strict_names(&["t"]));
+    assert_eq!(node.table_views().len(), 1);
+    let mut node = with_write();
+    receives_config(&mut node, &TableConfig::last_writer_wins(), &in_use());
+    assert_eq!(node.table_views()[0].config, sorted());
+}
+
+#[test]
+fn replication_starts_anew_with_a_peer_that_has_withdrawn_its_table() {
+    let mut node = linked();
+    receives_config(&mut node, &sorted(), &in_use());
+    assert!(node.is_peer_in_initial_sync(peer().incarnation()));
+    assert_eq!(declared_tables(&receives_withdrawal(&mut node)), ["t"]);
+    assert!(!node.is_peer_in_initial_sync(peer().incarnation()));
+    assert_eq!(attached(&receives_config(&mut node, &sorted(), &in_use())), [TableId::of("t")]);
+}
+
+#[test]
+fn a_withdrawn_table_does_not_return_when_the_strict_table_is_dropped() {
+    let mut node = linked();
+    node.set_strict_names(NOW, strict_names(&["t"]));
+    receives_config(&mut node, &sorted(), &ConfigHistory::default());
+    receives_withdrawal(&mut node);
+    node.set_strict_names(NOW, strict_names(&[]));
+    assert!(node.table_views().is_empty());
+}
+
+#[test]
+fn a_shadowed_table_is_also_replicated_with_peers_that_announced_it_before_it_opened() {
+    let mut node = linked();
+    let other = NodeId { name: "other".into(), started: 1 };
+    node.handle(NOW, Event::Linked { peer: other.clone(), site: String::new(), nodes: Vec::new() });
+    node.set_strict_names(NOW, strict_names(&["t"]));
+    receives_config(&mut node, &sorted(), &ConfigHistory::default());
+    let message = Message::TableConfig { name: "t".into(), config: sorted(), history: in_use() };
+    let effects = node.handle(NOW, Event::Received { from: other.incarnation(), message });
+    assert_eq!(attached(&effects), [TableId::of("t"); 2]);
+}
+
+/// The end of an old response must not complete a new sync that has received no records.
+#[test]
+fn a_table_that_is_created_again_does_not_reuse_the_numbers_of_its_syncs() {
+    let session = |effects| session(effects, &peer()).expect("the node requests its initial sync");
+    let mut node = linked();
+    node.handle(NOW, Event::Discovered { addresses: Vec::new(), complete: true });
+    let message = Message::Join(JoinState::Joined);
+    node.handle(NOW, Event::Received { from: peer().incarnation(), message });
+    let first = session(receives_config(&mut node, &sorted(), &ConfigHistory::default()));
+    node.set_strict_names(NOW, strict_names(&["t"]));
+    assert!(session(receives_config(&mut node, &sorted(), &in_use())) > first);
 }

@@ -235,7 +235,9 @@ impl Engine {
     /// Does the same as [`Engine::handle`], for a caller that has already locked the node machine.
     pub(super) fn handle_in(self: &Arc<Self>, node: &mut Node<RegistryHost>, event: Event) {
         trace_event(&event);
-        let effects = node.handle(monotonic(), event);
+        let now = monotonic();
+        node.read_wall_for(now, &event, clock::wall);
+        let effects = node.handle(now, event);
         clock::set_cluster_time(node.clock());
         self.carry_out(node, effects);
     }

@@ -273,6 +273,7 @@ impl Link {
             }
             Message::TableConfig { .. }
             | Message::Dropped(_)
+            | Message::Withdrawn { .. }
             | Message::Join(_)
             | Message::Released
             | Message::Attach { .. }

@@ -187,6 +187,11 @@ fn dropped() {
 }
 
 #[test]
+fn withdrawn() {
+    check(Message::Withdrawn { table: TABLE }, "09000000 28 a100000000000000");
+}
+
+#[test]
 fn join() {
     check(Message::Join(JoinState::Joining), "02000000 13 01");
     check(Message::Join(JoinState::Joined), "02000000 13 02");

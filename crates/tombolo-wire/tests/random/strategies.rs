@@ -511,6 +511,7 @@ pub fn message() -> impl Strategy<Value = Message> {
             let dropped = |(name, generations)| Dropped { name, generations };
             Message::Dropped(tables.into_iter().map(dropped).collect())
         }),
+        1 => table().prop_map(|table| Message::Withdrawn { table }),
         1 => nodes().prop_map(Message::Membership),
     ]
 }

@@ -167,6 +167,12 @@ struct RequesterRoute {
 }
 
 impl Election {
+    /// Creates an election whose routes get numbers above `serial`. A leader ignores the relayed
+    /// requests of a node whose [`Following::serial`] has fallen.
+    pub(crate) fn after_serial(serial: u64) -> Election {
+        Election { mine: Following { serial, ..Following::default() }, ..Election::default() }
+    }
+
     /// Makes this node take part in the election. Its announcement then makes its peers take part
     /// too.
     pub(crate) fn want(&mut self) {

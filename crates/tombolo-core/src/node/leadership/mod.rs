@@ -67,6 +67,9 @@ use requests::{RequestContext, Requests};
 pub(super) struct Leaders {
     tables: BTreeMap<TableId, TableLeadership>,
     last_request: u64,
+    /// The highest number of route changes in any removed table. A table that never opened can be
+    /// created again with the same id, and the other nodes then still know that number.
+    last_removed_serial: u64,
     /// True if this node comes before ordinary nodes in elections, whatever its name.
     is_preferred: bool,
     /// True while this node executes nothing, because it is catching up after a long pause.
@@ -113,7 +116,7 @@ impl Leaders {
     }
 
     pub(super) fn add(&mut self, table: TableId) {
-        let election = Election::default();
+        let election = Election::after_serial(self.last_removed_serial);
         let state = TableLeadership {
             table,
             election,
@@ -128,7 +131,10 @@ impl Leaders {
 
     /// Forgets a table, and ends its requests.
     pub(super) fn remove(&mut self, table: TableId, effects: &mut Effects) {
-        self.tables.remove(&table).expect("the table exists").requests.end(effects);
+        let TableLeadership { election, requests, .. } =
+            self.tables.remove(&table).expect("the table exists");
+        self.last_removed_serial = self.last_removed_serial.max(election.following().serial);
+        requests.end(effects);
     }
 
     pub(super) fn prefer(&mut self) {

@@ -162,6 +162,7 @@ impl Names {
                 format!("membership: {}", list(nodes.iter().map(|node| self.node_info(node))))
             }
             Message::Dropped(_)
+            | Message::Withdrawn { .. }
             | Message::Released
             | Message::ClockRequest { .. }
             | Message::ClockReply { .. } => {
