@@ -57,8 +57,9 @@ fn a_node_that_has_written_during_a_partition_does_not_wait_for_the_merge() {
     digest(7_511_127);
 }
 
-/// In this seed, a node removes a new table because of an old strict table of the same name, while
-/// the table opens on another node. The third node must not wait for the first.
+/// In this seed, a node that was frozen creates a table, and then finds a strict table of that name
+/// in the part of the log that it has missed. The strict table was dropped long ago. The create
+/// must succeed, and the peers must not wait for the replica that the node has removed meanwhile.
 #[test]
 fn nodes_converge_after_one_has_removed_a_table_for_a_strict_table() {
     digest(7_523_294);

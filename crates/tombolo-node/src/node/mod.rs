@@ -328,6 +328,12 @@ impl Node {
             if opened == Err(WriteError::Stopped) {
                 return Err(CreateError::Stopped);
             }
+            // A strict table may have taken the name during the wait. If this node lags behind the
+            // Raft log, that table may have been dropped long ago, and the peers keep the new
+            // table. So catch up before refusing. Without a leader, the refusal stands.
+            if let Some(strict) = self.raw_table(name).filter(RawTable::is_strict) {
+                let _ = strict.barrier(self.ack.1).await;
+            }
             // Compare the configurations again, because a peer's may have replaced this node's
             // during the wait.
         }
