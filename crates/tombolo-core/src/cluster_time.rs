@@ -25,8 +25,8 @@
 //! After a link is gone, the last measurement of the peer's clock still counts, until the peer is
 //! removed from the membership list. So a node that is cut off keeps the right time even if its own
 //! clock jumps. If that measurement showed a wrong clock, the node stores the cluster time in its
-//! place, unless the measurement belongs to a majority that the node may still follow. A node that
-//! has never met another one follows its own clock.
+//! place, unless the measurement has confirmed a majority that the node may still follow. A node
+//! that has never met another one follows its own clock.
 
 use crate::id::Incarnation;
 use crate::time::Millis;
@@ -178,11 +178,12 @@ impl ClusterClock {
 
     /// Records that the link to `peer` is gone.
     pub fn unlinked(&mut self, peer: Incarnation) {
-        if let Some(reading) = self.peers.get_mut(&peer) {
-            reading.linked = false;
-        }
-        // While a majority disagrees with the cluster time, the peer's clock may be right.
-        if self.outvoted_since.is_none() || self.needs_confirmation(peer) {
+        let Some(reading) = self.peers.get_mut(&peer) else { return };
+        reading.linked = false;
+        // The peer's clock may be right if its reading has confirmed a majority that disagrees with
+        // the cluster time. An earlier reading may be from a clock that has been corrected since.
+        let since = self.all_moved_since.or(self.outvoted_since);
+        if since.is_none_or(|since| reading.requested_at <= since) {
             self.replace_wrong_readings_of(|it| it == peer);
         }
     }
@@ -414,9 +415,10 @@ mod tests {
 
     #[test]
     fn corrected_clocks_form_no_majority_with_a_clock_that_makes_the_same_jump_next() {
-        for (peers, loses_links) in [(1, false), (1, true), (2, false), (2, true)] {
+        let cases = [(1, 1), (2, 1), (2, 2)].into_iter().flat_map(|it| [(it, false), (it, true)]);
+        for ((peers, wrong), loses_links) in cases {
             let mut bench = TestClocks::new(peers);
-            bench.peers.values_mut().for_each(|ahead| *ahead = HOUR as i64);
+            bench.peers.values_mut().take(wrong).for_each(|ahead| *ahead = HOUR as i64);
             bench.pass(5_000);
             // The peers' clocks are corrected, and this node's clock jumps before the next probes.
             bench.peers.values_mut().for_each(|ahead| *ahead = 0);

@@ -222,9 +222,9 @@ pub(crate) async fn open_or_create(
     let mut opening = pin!(node.raw_table_with(name, config));
     loop {
         match tokio::time::timeout(timeout, &mut opening).await {
-            // The table does not exist yet. Creating a strict table, or one with the name of a
-            // strict table, waits for the Raft log, which has its own time limit.
-            Err(_) if node.raw_table(name).is_none_or(|it| it.is_strict() != is_strict) => {
+            // The table does not exist yet, or a strict table has taken its name. Both wait for the
+            // Raft log, which has its own time limit.
+            Err(_) if node.raw_table(name).is_none_or(|it| it.is_strict() && !is_strict) => {
                 tokio::time::sleep(STRICT_CREATE_POLL_INTERVAL).await
             }
             // The table exists, and only its initial sync is slow.

@@ -262,10 +262,14 @@ impl<T: TableHost> Catalog<T> {
     /// Records that the table's config is in use, if this replica has seen a write: the table must
     /// then have opened on some node. Call this before removing a table because it is unused. The
     /// peers may have this replica's report, and rely on its `seen` never shrinking.
-    pub(super) fn settle_if_written(&mut self, id: TableId) {
-        if self.with(id, |table| !table.seen().is_empty()) {
+    ///
+    /// Returns true if the config was not known to be in use before.
+    pub(super) fn settle_if_written(&mut self, id: TableId) -> bool {
+        let settles = !self[id].history.is_settled() && self.with(id, |it| !it.seen().is_empty());
+        if settles {
             self.settle(id);
         }
+        settles
     }
 
     /// Opens a table: it accepts writes from now on.

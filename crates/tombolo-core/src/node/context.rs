@@ -284,8 +284,9 @@ pub(super) fn agree(
 ) -> Agreement {
     let Some(id) = cx.catalog.find(name) else { return Agreement::Mismatch };
     let fits = cx.catalog[id].config.can_become(config);
-    if !fits {
-        cx.catalog.settle_if_written(id);
+    if !fits && cx.catalog.settle_if_written(id) {
+        // The peer would otherwise expect this node to switch to the peer's config.
+        cx.effects.send(from, cx.catalog[id].config_message());
     }
     let entry = &cx.catalog[id];
     if !history.wins_over(config, &entry.history, &entry.config) {

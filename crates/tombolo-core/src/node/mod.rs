@@ -178,8 +178,8 @@ impl<T: TableHost> Node<T> {
     }
 
     /// Reads the machine's wall clock with `wall`, if `event` asks for that clock. The driver calls
-    /// this before [`Node::handle`]. Otherwise the node replies with the reading of its last tick,
-    /// and a peer may count a wrong clock that has been corrected since.
+    /// this before [`Node::handle`]. Without this call, the node replies with the reading of its
+    /// last tick, and a peer may count a wrong clock that has been corrected since.
     pub fn read_wall_for(&mut self, now: Millis, event: &Event, wall: impl FnOnce() -> Millis) {
         if let Event::Received { message: Message::ClockRequest { .. }, .. } = event {
             self.cx.clocks.read_wall(now, wall());

@@ -219,8 +219,9 @@ fn an_unopened_table_that_has_seen_a_write_is_not_replaced() {
     node.set_strict_names(NOW, strict_names(&["t"]));
     assert_eq!(node.table_views().len(), 1);
     let mut node = with_write();
-    receives_config(&mut node, &TableConfig::last_writer_wins(), &in_use());
+    let effects = receives_config(&mut node, &TableConfig::last_writer_wins(), &in_use());
     assert_eq!(node.table_views()[0].config, sorted());
+    assert_eq!(declared_tables(&effects), ["t"], "the peer learns that this config is in use");
 }
 
 #[test]

@@ -300,6 +300,7 @@ impl Node {
         config: TableConfig,
     ) -> Result<RawTable, CreateError> {
         check_table(name, &config)?;
+        let mut is_announced = false;
         loop {
             if self.raw_table(name).is_none() {
                 self.handle.strict.wait_until_known(name, self.ack.1).await?;
@@ -310,10 +311,22 @@ impl Node {
                     self.handle.strict.create(name, &config, None, self.ack.1).await?;
                 }
             }
-            let Some(table) = self.engine().create(name, config.clone())? else {
+            let created = self.engine().create(name, config.clone());
+            // A strict table may have taken the name while the new table was opening. If this node
+            // lags behind the Raft log, that strict table may have been dropped long ago. The peers
+            // then keep the new table, so a refusal would be wrong.
+            if let Err(CreateTableError::Mismatch(found)) = &created
+                && is_announced
+                && found.theirs.is_strict()
+                && self.is_strict_table_gone(name).await
+            {
+                continue;
+            }
+            let Some(table) = created? else {
                 timer::sleep(NODE_POLL_INTERVAL).await;
                 continue;
             };
+            is_announced = true;
             let table = table.with_node(Arc::clone(&self.handle));
             if table.is_writable() {
                 return Ok(table);
@@ -328,15 +341,16 @@ impl Node {
             if opened == Err(WriteError::Stopped) {
                 return Err(CreateError::Stopped);
             }
-            // A strict table may have taken the name during the wait. If this node lags behind the
-            // Raft log, that table may have been dropped long ago, and the peers keep the new
-            // table. So catch up before refusing. Without a leader, the refusal stands.
-            if let Some(strict) = self.raw_table(name).filter(RawTable::is_strict) {
-                let _ = strict.barrier(self.ack.1).await;
-            }
             // Compare the configurations again, because a peer's may have replaced this node's
             // during the wait.
         }
+    }
+
+    /// Catches up with the Raft log, and returns true if the strict table `name` has been dropped.
+    /// Returns false if there is no leader to ask.
+    async fn is_strict_table_gone(&self, name: &str) -> bool {
+        let Some(table) = self.raw_table(name).filter(RawTable::is_strict) else { return true };
+        table.barrier(self.ack.1).await == Err(WriteError::TableDropped)
     }
 
     /// Waits until this node knows the tables of its cluster, and checks that the
